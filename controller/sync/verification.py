@@ -22,6 +22,7 @@ from controller.replica.replica import Replica
 from controller.sync.bundle.peers import get_link_scope
 from controller.sync.driver import SessionDriver, wall_ms
 from federation.errors import WrongState
+from federation.events.clock import MAX_AHEAD_MS
 from federation.state.applied import AppliedCommit
 from federation.state.digests import Section
 from federation.state.state import FederationState
@@ -45,6 +46,9 @@ PAGE_TIMEOUT_S, PAGE_BYTES = 15.0, 64 * 1024
 
 #: Minimum interval between stores, so that a peer cannot cause a write with every frame.
 STORE_INTERVAL_S = 1.0
+
+#: Delay before a page is served, so that a peer cannot occupy the event loop with requests.
+PAGE_DELAY_S = 0.05
 
 #: The record that lists the peers which have a record, one per line.
 _INDEX_RECORD = "verified-peers"
@@ -116,8 +120,10 @@ class StateVerifier:
         status = verification_pb2.StateVerification(
             mismatch=bool(domains), mismatched_domains=filter(is_visible, domains)
         )
-        if verified_ms := self.get(peer).verified_ms:
-            status.verify_time.FromMilliseconds(min(verified_ms, wall_ms()))
+        verified_ms, now_ms = self.get(peer).verified_ms, wall_ms()
+        # A later time means that the clock has been set back, so the age is unknown.
+        if 0 < verified_ms <= now_ms + 2 * MAX_AHEAD_MS:
+            status.verify_time.FromMilliseconds(min(verified_ms, now_ms))
         return status
 
     def list_mismatches(self) -> Iterator[StateMismatch]:
@@ -148,6 +154,16 @@ class StateVerifier:
 
     async def run(self, journal: Journal) -> None:
         """Records recent digests, and stores changed verdicts, until cancelled. Raises `LogUnavailable`."""
+        try:
+            await self._run_term(journal)
+        except asyncio.CancelledError:
+            # The next leader continues the comparisons, so a standby's verdicts would become stale.
+            self._peers.clear()
+            self._loaded_tokens.clear()
+            self.bundle_diffs.clear()
+            raise
+
+    async def _run_term(self, journal: Journal) -> None:
         log = self._replica.log
         with self._replica.changes.listen(self._on_commit):
             index = DurableRecord(log, journal, _INDEX_RECORD)
@@ -216,6 +232,7 @@ class StateVerifier:
             return
         create_ms = max(0, min(manifest.create_time.ToMilliseconds(), now_ms))
         verification.receive_from_bundle(scope, report, manifest.held, create_ms, now_ms)
+        self.bundle_diffs.pop(peer, None)
         self._bundle_builders[peer] = DiffBuilder(scope.state, verification, create_ms)
         self._on_change(peer)
 
@@ -277,7 +294,8 @@ class StateVerifier:
         self._listing_requests[driver] = request
 
     async def _serve_page(self, driver: SessionDriver) -> None:
-        request = self._listing_requests.pop(driver)
+        await asyncio.sleep(PAGE_DELAY_S)
+        request = self._listing_requests.pop(driver, ListState())
         section = get_section(request)
         if not is_compared(driver.session.scope, section):
             return

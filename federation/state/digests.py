@@ -142,6 +142,13 @@ class StateDigests:
             if aspect in ASPECT_NUMBERS
         }
 
+    def count_unranked(self, state: DigestSource, section: Section) -> int:
+        """Returns the number of keys that `compute_sums` would have to rank."""
+        sums = self.sections[section]
+        if sums.winners and sums.ranked_at != self.compute_ranking_position(state, section.domain):
+            return len(sums.winners)
+        return len(sums.unranked)
+
     def _rank(self, state: DigestSource, sums: SectionSums, ranking_position: int) -> None:
         for key in sums.unranked if sums.ranked_at == ranking_position else sums.winners:
             winner = state.winner(key)

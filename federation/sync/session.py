@@ -359,6 +359,13 @@ class SyncSession:
         return self._is_live and self._divergence.has_caught_up
 
     @property
+    def _is_at_rest(self) -> bool:
+        """Like `is_in_sync`, but also true if the remaining events are withheld, or the peer has rejected them."""
+        outbox = self._outbox
+        is_sending = self._credit.in_flight_bytes or outbox.paused_lanes or outbox.has_backlog
+        return self.is_in_sync or (not is_sending and outbox.is_drained)
+
+    @property
     def _is_live(self) -> bool:
         return self.phase is SyncPhase.SYNCING and self._buffered_frames is None
 
@@ -399,7 +406,7 @@ class SyncSession:
         if kind == "state_report" and self._verification is not None:
             return send_effects(
                 self._verification.receive(
-                    frame.state_report, hlc_to_ms(hlc_timestamp), is_in_sync=self.is_in_sync
+                    frame.state_report, hlc_to_ms(hlc_timestamp), is_in_sync=self._is_at_rest
                 )
             )
         return [Deliver(frame)]
@@ -545,7 +552,7 @@ class SyncSession:
         if self._verification is None:
             return []
         wall_ms = hlc_to_ms(hlc_timestamp)
-        return send_effects(self._verification.poll(now_ms, wall_ms, is_in_sync=self.is_in_sync))
+        return send_effects(self._verification.poll(now_ms, wall_ms, is_in_sync=self._is_at_rest))
 
     def _close_if_in_sync(self, now_ms: int) -> list[Effect]:
         if not (self.is_in_sync and self.peer_in_sync):

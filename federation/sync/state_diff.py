@@ -10,8 +10,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Final
 
+from federation.errors import InvalidWrite
 from federation.events.codec import stream_from_message, stream_to_message
-from federation.events.identifiers import Key, Origin
+from federation.events.identifiers import Key, Origin, StreamId
 from federation.events.merge import Siblings, pick_winner
 from federation.state.digests import ASPECT_NUMBERS, Section, checksum, list_streams
 from federation.state.scan import StateScan
@@ -25,6 +26,9 @@ SUBJECTS_PER_PAGE = 256
 
 #: Maximum number of remembered keys that the peer has listed, but that have not arrived yet.
 MAX_PENDING_KEYS = 100_000
+
+#: Maximum number of streams in a page. A section has one stream for each incarnation of each writer.
+MAX_LISTED_STREAMS = 4_096
 
 #: A peer's subject names are truncated to this length.
 _MAX_SUBJECT_LENGTH = 256
@@ -74,38 +78,47 @@ class SectionDiff:
         self._section = section
         self._includes_lag = includes_lag
         self._first_page = StateListing()
-        self._listed: set[Key] = set()
+        #: The hashes of the listed keys, because the peer controls the length of a key.
+        self._listed: set[int] = set()
         self._pending_count = 0
 
     def compare(self, page: StateListing) -> Iterator[Differences]:
         """Yields the differences that a page reveals, in steps between which the state may change.
 
-        A page that is out of order is ignored. Raises `InvalidWrite` if a stream ID is malformed.
+        A page that is out of order is ignored. Raises `InvalidWrite` if the page is malformed.
         """
         if page.page != self.next_page or self.is_complete:
             return
         self.next_page += 1
         if page.page == 0:
             self._first_page = page
+        if len(page.streams) > MAX_LISTED_STREAMS:
+            raise InvalidWrite(f"the peer's listing has more than {MAX_LISTED_STREAMS} streams")
+        streams = dict(enumerate(map(stream_from_message, page.streams)))
+        peer_applied = _get_applied(page)
         for start in range(0, len(page.keys), SUBJECTS_PER_PAGE):
-            yield self._compare_listed(page, page.keys[start : start + SUBJECTS_PER_PAGE])
+            entries = page.keys[start : start + SUBJECTS_PER_PAGE]
+            yield self._compare_listed(entries, streams, peer_applied, page.ranking_position)
         if page.last:
             yield from self._find_unlisted()
             self.is_complete = True
 
-    def _compare_listed(self, page: StateListing, entries: list[ListedKey]) -> Differences:
+    def _compare_listed(
+        self,
+        entries: list[ListedKey],
+        streams: Mapping[int, StreamId],
+        peer_applied: Mapping[Origin, int],
+        peer_ranking_position: int,
+    ) -> Differences:
         state, (domain, lane) = self._state, self._section
-        scan, peer_applied = (
-            StateScan(state, {entry.subject for entry in entries}),
-            _get_applied(page),
-        )
+        scan = StateScan(state, {entry.subject for entry in entries})
         local_applied = {
             index: state.streams[stream].applied
-            for index, stream in enumerate(map(stream_from_message, page.streams))
+            for index, stream in streams.items()
             if stream in state.streams
         }
         ranking_position = state.digests.compute_ranking_position(state, domain)
-        has_same_ranking = self._includes_lag or ranking_position == page.ranking_position
+        has_same_ranking = self._includes_lag or ranking_position == peer_ranking_position
         differences = []
         for entry in entries:
             aspect = _ASPECTS_BY_NUMBER.get(entry.aspect)
@@ -119,7 +132,7 @@ class SectionDiff:
             )
             # A key that is still on its way may arrive before the last page.
             if siblings or (not is_applied_here and self._pending_count < MAX_PENDING_KEYS):
-                self._listed.add(key._replace(subject=key.subject[:_MAX_SUBJECT_LENGTH]))
+                self._listed.add(hash(key))
                 self._pending_count += not siblings
             if not (is_applied_here and self._is_applied_at_peer(siblings, peer_applied)):
                 continue
@@ -140,7 +153,7 @@ class SectionDiff:
             yield [
                 _describe(key, verification_pb2.DIFFERENCE_KIND_MISSING_AT_PEER)
                 for key, siblings in keys
-                if key not in self._listed
+                if hash(key) not in self._listed
                 and ASPECT_NUMBERS[key.aspect] in peer_aspects
                 and self._is_applied_at_peer(siblings, peer_applied)
             ]

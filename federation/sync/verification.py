@@ -56,6 +56,10 @@ MIN_GAP_MS = 30_000
 #: Number and maximum age of remembered digests. The number covers several seconds of a busy controller in about 4 MiB.
 HISTORY_SIZE, HISTORY_MS = 8_192, 60_000
 
+#: A commit's digest is not remembered if more keys must be ranked for it. A child with a fast clock causes a timestamp
+#: cap in every commit, and each cap can change all winners.
+MAX_RANKED = 256
+
 #: Sections per frame, which is about 30 KB.
 SECTIONS_PER_FRAME = 256
 
@@ -71,6 +75,16 @@ class Verdict(NamedTuple):
     mismatch: MismatchKind = MISMATCH_KIND_UNSPECIFIED
     position: int = 0
     time_ms: int = 0
+
+    def supersedes(self, other: Verdict) -> bool:
+        """Returns whether this verdict is the newer one. Of two concurrent verdicts, a mismatch wins.
+
+        Serials wrap around as in RFC 1982, so a lying peer cannot make a verdict permanent with the highest number.
+        """
+        if not (self.serial and other.serial):
+            return bool(self.serial)
+        lead = (self.serial - other.serial) % _MAX_SERIAL
+        return lead <= _MAX_SERIAL // 2 if lead else self.mismatch > other.mismatch
 
 
 #: The verdict of a section that has not been compared.
@@ -104,8 +118,11 @@ class DigestHistory:
         """Remembers the digests of the sections to which a commit has appended events."""
         state, entries, time_ms = self.state, self._entries, hlc_to_ms(self.state.clock)
         for domain, _, lane in applied.streams:
-            if lane is not Lane.AUDIT:
-                section = Section(domain, lane)
+            section = Section(domain, lane)
+            if (
+                lane is not Lane.AUDIT
+                and state.digests.count_unranked(state, section) <= MAX_RANKED
+            ):
                 position = state.digests.compute_position(state, section)
                 entries[section, position] = state.digests.compute_sums(state, section), time_ms
         while len(entries) > HISTORY_SIZE:
@@ -201,7 +218,8 @@ class PeerVerification:
         behind = {
             Section(stream.domain, stream.lane)
             for stream, progress in scope.get_shared_streams().items()
-            if peer_positions.get(stream, 0) < progress.applied
+            if (sequence := peer_positions.get(stream, 0)) < progress.received
+            and ((limit := self._state.limit(stream)) is None or sequence < limit.last)
         }
         has_control = not any(section.lane is Lane.CONTROL for section in behind)
         self._receive(
@@ -216,7 +234,7 @@ class PeerVerification:
     ) -> list[Section]:
         """Handles a report from a session, and returns the sections for which it has reached a verdict.
 
-        `is_in_sync` is true if the peer has acknowledged everything that this side has to send.
+        `is_in_sync` is true if the peer has processed everything that this side has to send.
         """
 
         def is_lasting_gap(section: Section, peer_position: int) -> bool:
@@ -230,14 +248,14 @@ class PeerVerification:
         return self._receive(report, now_ms, now_ms, is_lasting_gap)
 
     def merge_verdicts(self, verdicts: Iterable[StateVerdict], time_ms: int) -> None:
-        """Adopts newer verdicts, whose ages refer to `time_ms`. Of two concurrent verdicts, a mismatch wins."""
+        """Adopts newer verdicts, whose ages refer to `time_ms`."""
         for message in verdicts:
             section = get_section(message)
             known = self.verdicts.get(section)
             verdict = Verdict(
                 message.serial, message.mismatch, message.position, max(0, time_ms - message.age_ms)
             )
-            if known is not None and verdict[:2] > known[:2]:
+            if known is not None and verdict.supersedes(known):
                 self._put(section, verdict)
 
     def confirm_unchanged(self, sections: Iterable[Section], now_ms: int) -> None:
@@ -270,7 +288,7 @@ class PeerVerification:
                 mismatch = MISMATCH_KIND_UNSPECIFIED if is_match else MISMATCH_KIND_VALUES
             else:
                 continue
-            serial = min(self.verdicts[section].serial + 1, _MAX_SERIAL)
+            serial = self.verdicts[section].serial % _MAX_SERIAL + 1
             self._put(section, Verdict(serial, mismatch, digest.position, report_ms))
             compared.append(section)
         self._update_verified_time()
@@ -292,7 +310,7 @@ class LinkVerification:
     """Exchanges reports in one sync session. `now_ms` is monotonic time, and `wall_ms` is Unix time.
 
     The first round covers every section, because the peer may have restarted with a different state. Later rounds omit
-    the sections that have not changed since they matched, so an idle link carries no digests.
+    the sections that have changed on neither side since they matched, so an idle link carries no digests.
     """
 
     def __init__(self, peer: PeerVerification, scope: LinkScope, now_ms: int) -> None:
@@ -301,8 +319,8 @@ class LinkVerification:
         self._interval_ms = FIRST_INTERVAL_MS
         self._next_round_ms = now_ms + MAX_INTERVAL_MS
         self._was_last_round_in_sync = False
-        #: The position at which either side last sent each section's digest.
-        self._exchanged: dict[Section, int] = {}
+        #: The sections with a verdict from this session, after which the peer has reported no other position.
+        self._compared: set[Section] = set()
         #: The length of the control log when the sections were last updated.
         self._control_count = -1
 
@@ -315,13 +333,11 @@ class LinkVerification:
         self._update_sections()
         state, unchanged, due = self._scope.state, [], []
         for section, verdict in self._peer.verdicts.items():
-            position = state.digests.compute_position(state, section)
-            is_match = verdict.serial and not verdict.mismatch
-            if is_match and position == verdict.position == self._exchanged.get(section):
+            is_match = section in self._compared and not verdict.mismatch
+            if is_match and verdict.position == state.digests.compute_position(state, section):
                 unchanged.append(section)
             else:
                 due.append(section)
-                self._exchanged[section] = position
         self._peer.confirm_unchanged(unchanged, wall_ms)
         frames = []
         for start in range(0, len(due), SECTIONS_PER_FRAME):
@@ -342,10 +358,12 @@ class LinkVerification:
             raise PeerError(f"a state report has more than {SECTIONS_PER_FRAME} sections")
         self._update_sections()
         compared = self._peer.receive_from_link(report, wall_ms, is_in_sync=is_in_sync)
+        # A verdict without a digest is a reply. One with a digest may be from an earlier session.
+        self._compared |= self._peer.verdicts.keys() & map(get_section, report.verdicts)
+        self._compared.difference_update(map(get_section, report.digests))
+        self._compared.update(compared)
         if not compared:
             return []
-        for section in compared:
-            self._exchanged[section] = self._peer.verdicts[section].position
         return [sync_pb2.Frame(state_report=self._peer.build_report((), compared, wall_ms))]
 
     def _update_sections(self) -> None:

@@ -83,6 +83,7 @@ def test_a_zone_is_locked_out_before_its_streams_end(fleet: Fleet) -> None:
 
     for controller in (fleet.root, region, zone):
         assert policies(controller, "zone").keys() == {"first", "second"}
+        assert not controller.attention("STATE_MISMATCH")
     [item] = region.attention("EVENTS_DROPPED")
     assert "request-3" in item.cause
     assert not region.attention("STREAM_QUARANTINED")

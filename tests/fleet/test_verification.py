@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable
 
 import pytest
 
+from controller.eventlog.sqlite_log import SqliteLog
 from federation.events.identifiers import Lane, StreamId
 from federation.sync.link_scope import LinkScope
+from federation.writes.receipt import Receipt
 from souverix.v1 import attention_pb2, controller_pb2, verification_pb2
 from tests.divergence import merge_bug, ranking_bug
 from tests.fleet.fleet import Controller, Fleet
@@ -198,3 +201,95 @@ def test_an_air_gap_is_verified_although_both_sides_write_between_bundles(fleet:
     fleet.advance(seconds=3)
 
     assert_both_verified(root, zone, since_s=start_s)
+
+
+def test_events_that_the_peer_rejects_are_reported(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root, (zone, sync) = fleet.root, add_zone(fleet, "link")
+    monkeypatch.setattr("controller.sync.driver.receive_on_link", lambda *_: Receipt.QUARANTINED)
+    create_policy(zone, "zone/sip")
+    sync()
+
+    assert_both_report(root, zone, "zone")
+
+
+def test_batching_and_data_policies_raise_no_alarm(fleet: Fleet) -> None:
+    region = fleet.add_controller(
+        "region", level="regional", settings={"downstream": {"mode": "batch", "frequency_s": 200}}
+    )
+    root, zone = fleet.root, fleet.add_controller("zone", region)
+    region.ctl("set domain region --restrict-data observations")
+    fleet.add_node("n1", zone)
+    create_nodes(root, "n", 1)
+    start_s = time.time()
+
+    for _ in range(4):
+        fleet.advance(seconds=ROUND_S)
+        assert not region.attention("STATE_MISMATCH")
+
+    assert_both_verified(root, region, since_s=start_s)
+    assert_both_verified(region, zone, since_s=start_s)
+
+
+def test_the_verification_time_is_unknown_after_the_clock_is_set_back(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    fleet.advance(seconds=2 * ROUND_S)
+    zone.stop()
+    assert verification(root, zone).HasField("verify_time")
+
+    root.clock_skew_s = -ROUND_S
+
+    assert not verification(root, zone).HasField("verify_time")
+
+
+def test_a_former_leader_shows_no_verdict_until_it_leads_again(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lease_lost, may_lead, campaign = asyncio.Event(), asyncio.Event(), SqliteLog.campaign
+
+    async def campaign_later(log: SqliteLog, name: str, ttl_s: float) -> object:
+        lease_lost.clear()
+        await may_lead.wait()
+        return await campaign(log, name, ttl_s)
+
+    telemetry = RecordingTelemetry()
+    monkeypatch.setattr("controller.app.start_telemetry", lambda _: telemetry)
+    monkeypatch.setattr(
+        "controller.eventlog.sqlite_log.SqliteLeadershipLease.lost", lambda _: lease_lost.wait()
+    )
+    root, (zone, sync) = fleet.root, add_zone(fleet, "bundles")
+    create_policy(root, "global/sip")
+    with merge_bug(zone.id):
+        update_policy(root, "global/sip", "v2")
+        sync()
+    read_gauge = telemetry.gauges["souverix.sync.mismatched_domains"]
+    assert list(read_gauge()) == [(1, root.id)]
+    monkeypatch.setattr(SqliteLog, "campaign", campaign_later)
+
+    lease_lost.set()
+    fleet.advance(seconds=20)
+    assert not list(read_gauge())
+
+    may_lead.set()
+    fleet.advance(seconds=5)
+    assert_both_report(root, zone, "global")
+    assert differences(zone, root) == {"policies/sip VALUE"}
+
+
+def test_a_new_bundle_discards_the_differences_of_the_previous_one(fleet: Fleet) -> None:
+    root, (zone, sync) = fleet.root, add_zone(fleet, "bundles")
+    create_policy(zone, "zone/sip")
+    create_policy(root, "global/sip")
+    with merge_bug(root.id):
+        update_policy(zone, "zone/sip", "v2")
+        sync()
+    root.ctl("federation replay-log")
+    fleet.advance(seconds=5)
+    zone.send_bundle(root)
+    with merge_bug(zone.id):
+        update_policy(root, "global/sip", "v2")
+        root.send_bundle(zone)
+
+    assert verification(zone, root).mismatched_domains == ["global"]
+    assert "has not listed its resources" in zone.ctl("federation diff-state", root.id).out

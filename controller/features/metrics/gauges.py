@@ -139,9 +139,9 @@ class GaugeCollector:
                 tree.find_domain_served_by(peer.controller) or ""
             ):
                 yield catalogue.SYNC_AIR_GAPPED, 1, peer.controller
-            verification = self._links.verifier.get(peer.controller)
-            if verification.verified_ms or verification.mismatches:
-                domains = {section.domain for section in verification.mismatches}
+            verification = self._links.verifier.describe(peer.controller, lambda _: True)
+            if verification and (verification.mismatch or verification.HasField("verify_time")):
+                domains = verification.mismatched_domains
                 yield catalogue.SYNC_MISMATCHED_DOMAINS, len(domains), peer.controller
             if peer.debt is not None:
                 yield catalogue.SYNC_DEBT, peer.debt.behind_ms / 1000, peer.controller

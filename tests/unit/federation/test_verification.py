@@ -6,13 +6,14 @@ from contextlib import nullcontext
 
 import pytest
 
-from federation.errors import PeerError
+from federation.errors import InvalidWrite, PeerError
 from federation.events.aspects import DOMAIN_SPEC, POLICY
 from federation.events.identifiers import Lane
 from federation.state.digests import ASPECT_NUMBERS, Section
+from federation.sync.bundles import stream_positions
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
-from federation.sync.state_diff import SectionDiff, iter_listing
+from federation.sync.state_diff import MAX_LISTED_STREAMS, SectionDiff, iter_listing
 from federation.sync.verification import (
     MAX_INTERVAL_MS,
     MIN_GAP_MS,
@@ -42,10 +43,10 @@ class Side:
         self.controller = own
         self.history = DigestHistory(own.state)
         self.verification = PeerVerification(self.history, lambda: None)
-        scope = LinkScope(
+        self.scope = LinkScope(
             own.state, own.identity.domain, own.name, role, peer.name, peer.identity.domain
         )
-        self.link = LinkVerification(self.verification, scope, 0)
+        self.link = LinkVerification(self.verification, self.scope, 0)
 
     def write_policy(self, version: str, policy_id: str = "sip") -> None:
         self.controller.write_policy(ROOT, version, subject=f"policies/{policy_id}")
@@ -167,3 +168,72 @@ def test_a_diff_ignores_replication_lag(monkeypatch: pytest.MonkeyPatch) -> None
         pages = iter_listing(peer.controller.state, POLICIES)
         found = [entry.resource for page in pages for step in diff.compare(page) for entry in step]
         assert (found, diff.is_complete) == (["policies/wrong"], True)
+
+
+@pytest.mark.parametrize("has_reconnected", [False, True])
+def test_a_match_is_not_renewed_after_the_peer_has_changed(*, has_reconnected: bool) -> None:
+    root, zone = connect()
+    zone.send_round(root, 0)
+    root.write_policy("v1")
+    if has_reconnected:
+        zone.link = LinkVerification(zone.verification, zone.scope, 0)
+    else:
+        root.send_round(zone, MAX_INTERVAL_MS, is_in_sync=False)
+
+    for number in (2, 3):
+        zone.send_round(root, number * MAX_INTERVAL_MS, is_in_sync=False)
+
+    assert zone.verification.verified_ms == START_MS
+
+
+def test_a_false_verdict_with_the_highest_serial_is_corrected() -> None:
+    root, zone = connect()
+    lie = StateReport()
+    lie.verdicts.add(
+        domain=ROOT, lane=POLICIES.lane, serial=2**64 - 1, mismatch="MISMATCH_KIND_VALUES"
+    )
+    root.link.receive(lie, START_MS, is_in_sync=True)
+    assert root.verification.mismatches
+
+    root.send_round(zone, 0)
+
+    assert not root.verification.mismatches
+
+
+def test_unapplied_events_that_a_bundles_exporter_lacks_are_not_a_mismatch() -> None:
+    root, zone = connect()
+    zone.controller.write_policy("zone", "v1")
+    root.controller.receive_from(zone.controller)
+    held = stream_positions(zone.controller.state, zone.scope.is_accepted)
+    report = zone.verification.build_bundle_report(zone.scope, START_MS)
+    for progress in root.controller.state.streams.values():
+        progress.received += 1
+
+    root.verification.receive_from_bundle(root.scope, report, held, START_MS, START_MS)
+
+    assert not root.verification.mismatches
+
+
+def test_a_listing_with_too_many_streams_is_rejected() -> None:
+    root, zone = connect()
+    [page] = iter_listing(zone.controller.state, POLICIES)
+    page.streams.extend([page.streams[0]] * MAX_LISTED_STREAMS)
+    with pytest.raises(InvalidWrite, match="more than"):
+        list(SectionDiff(root.controller.state, POLICIES, includes_lag=False).compare(page))
+
+
+def test_a_commit_leaves_the_ranking_of_many_keys_to_the_next_round(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("federation.sync.verification.MAX_RANKED", 0)
+    root, zone = connect()
+    root.controller.write_policy("zone", "root", unconfirmed=True)
+    zone.controller.write_policy("zone", "zone")
+    root.controller.receive_from(zone.controller)
+    state, section = root.controller.state, Section("zone", POLICY.lane)
+    assert root.controller.last_applied is not None
+
+    root.history.record_commit(root.controller.last_applied)
+    assert state.digests.count_unranked(state, section) == 1
+    root.send_round(zone, 0)
+    assert state.digests.count_unranked(state, section) == 0
