@@ -90,9 +90,13 @@ class DivergenceTracker:
 
     @property
     def has_caught_up(self) -> bool:
-        """Whether the local log has caught up with the peer's mismatched positions, ignoring ID collisions."""
+        """Whether the local log has caught up with the peer's mismatched positions.
+
+        The peer never sends void events, or the events of a domain with an ID collision.
+        """
         return all(
             self._state.received(stream) >= sequence
+            or ((limit := self._state.limit(stream)) and self._state.received(stream) >= limit.last)
             or not self._scope.is_unambiguous(stream.domain)
             for stream, sequence, *_ in self.differing
         )
