@@ -141,6 +141,7 @@ def contents(state: FederationState) -> dict[str, object]:
         "confirmed": (state.confirmations.confirmed_sequences, state.confirmations.unconfirmed),
         "dropped": state.dropped.missing,
         "voided": (state.voided.events.missing, state.voided.streams, state.voided.grants),
+        "missing predecessors": state.voided.missing_predecessors,
         "lost changes": state.lost_changes,
         "requests": [
             (digest, state.requests.unpack(packed))

@@ -6,7 +6,7 @@ The bytes of a received event are never modified, because hashes and signatures 
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import count
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
@@ -458,6 +458,11 @@ def _build_stream_id(domain: str, controller: str, incarnation: str, lane_number
             "invalid stream ID: domain and controller are required, and incarnation must be well formed"
         )
     return StreamId(domain, Origin(controller, incarnation), lane)
+
+
+def context_from_messages(dots: Iterable[event_pb2.Dot]) -> CausalContext:
+    """Converts the protobuf messages of a causal context's dots."""
+    return tuple(Dot(Origin(dot.controller, dot.incarnation), dot.sequence) for dot in dots)
 
 
 def dot_to_message(dot: Dot) -> event_pb2.Dot:

@@ -129,7 +129,7 @@ class FederationState:
         #: Local events that a fork repair dropped and that must be reappended.
         self.reappend_queue = ReappendQueue()
         self.dropped = DroppedEvents()
-        self.voided = VoidedEvents()
+        self.voided = VoidedEvents(self.table, self.streams)
         #: For each domain, the timestamp of the authority record that started the master-of-record's tenure.
         self.term_start_timestamps: dict[str, int] = {}
         #: True if a newly applied control record may have unblocked a stream.

@@ -10,13 +10,24 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from federation.events.aspects import AUDIT, AUTHORITY, DROPPED_EVENTS, KEY_GRANT
-from federation.events.codec import Write, stream_from_message, stream_to_message
-from federation.events.identifiers import StreamId
+from federation.events.aspects import AUDIT, AUTHORITY, DROPPED_EVENTS, KEY_GRANT, POLICY_REVISION
+from federation.events.causality import CausalContext, covers, join
+from federation.events.chain import PRUNABLE_LANES
+from federation.events.codec import (
+    Write,
+    aspect_by_name,
+    context_from_messages,
+    dot_to_message,
+    stream_from_message,
+    stream_to_message,
+)
+from federation.events.identifiers import Key, StreamId
+from federation.events.merge import context_after
 from federation.rules.authority import AuthorityTable
 from federation.rules.keys import KEY_NOT_VALID, KEY_UNKNOWN
 from federation.rules.streams import StreamState
 from federation.state.dropped_events import MAX_NAME_LENGTH, MAX_TRACKED_EVENTS, DroppedEvents
+from federation.state.table import SubjectTable
 from souverix.internal.v1 import snapshot_pb2
 
 #: Reports consist of these aspects. If they were tracked, two controllers could report each other's reports forever.
@@ -26,12 +37,23 @@ _UNREPORTED_ASPECTS = (AUDIT, DROPPED_EVENTS)
 class VoidedEvents:
     """The events in this log that have no effect because of a revocation."""
 
-    def __init__(self) -> None:
+    def __init__(self, table: SubjectTable, stream_states: Mapping[StreamId, StreamState]) -> None:
         self.events = DroppedEvents()
         #: The streams with void events, each with the sequence number up to which its stored events are tracked.
         self.streams: dict[StreamId, int] = {}
         #: The subjects of the voided authority records and key grants.
         self.grants: set[str] = set()
+        #: The writes that void events had superseded, and that may be pruned (see `federation.writes.pruned_values`).
+        self.missing_predecessors: dict[Key, CausalContext] = {}
+        #: The streams in which void events are pruned.
+        self._pruned_streams: set[StreamId] = set()
+        self._revisions: set[str] = set()
+        self._table = table
+        self._stream_states = stream_states
+
+    def has_revision(self, domain: str, subject: str) -> bool:
+        """Returns whether a policy revision was stored in this log and then voided."""
+        return f"{domain}/{subject}" in self._revisions
 
     def add(self, stream: StreamId, writes: Iterable[Write | None]) -> None:
         """Tracks void events of a stream."""
@@ -49,8 +71,34 @@ class VoidedEvents:
             return
         for run in stream_state.waiting:
             if run.seal.sequence > last_sequence:
-                self.add(stream, run.writes[max(0, last_sequence + 1 - run.first_sequence) :])
+                writes = run.writes[max(0, last_sequence + 1 - run.first_sequence) :]
+                self.add(stream, writes)
+                for write in writes:
+                    if write is None:
+                        self._pruned_streams.add(stream)
+                    elif stream.lane in PRUNABLE_LANES:
+                        self._check_predecessors(stream, write)
+                    elif write.aspect == POLICY_REVISION:
+                        self._revisions.add(f"{stream.domain}/{write.subject}")
         self.streams[stream] = stream_state.received
+
+    def _check_predecessors(self, stream: StreamId, write: Write) -> None:
+        """Notes the writes that a void event had superseded, unless they are in effect or void themselves."""
+        key = Key(stream.domain, write.subject, write.aspect)
+        for dot in write.context:
+            source = stream._replace(origin=dot.origin)
+            progress = self._stream_states.get(source)
+            # A void predecessor has been checked already, unless it is pruned.
+            is_checked = (
+                progress is not None
+                and progress.applied < dot.sequence <= progress.received
+                and source in self.streams
+                and source not in self._pruned_streams
+            )
+            if not (is_checked or covers(context_after(self._table.siblings(key)), dot)):
+                self.missing_predecessors[key] = join(
+                    [(self.missing_predecessors.get(key, ()), dot)]
+                )
 
     def add_dependents(self, blocked: Mapping[StreamId, StreamState], tree: AuthorityTable) -> None:
         """Tracks the events of the `blocked` streams that wait for a voided grant, directly or through one another."""
@@ -64,18 +112,35 @@ class VoidedEvents:
 
     def serialize(self) -> bytes:
         """Serializes everything for a checkpoint. The result changes only with `events.change_count`."""
-        stored = snapshot_pb2.VoidedEvents(grants=sorted(self.grants))
+        stored = snapshot_pb2.VoidedEvents(
+            grants=sorted(self.grants), revisions=sorted(self._revisions)
+        )
         stored.events.MergeFromString(self.events.serialize())
         for stream, sequence in self.streams.items():
-            stored.streams.add(stream=stream_to_message(stream), last_sequence=sequence)
+            stored.streams.add(
+                stream=stream_to_message(stream),
+                last_sequence=sequence,
+                pruned=stream in self._pruned_streams,
+            )
+        for (domain, subject, aspect), context in self.missing_predecessors.items():
+            stored.missing_predecessors.add(
+                domain=domain, subject=subject, aspect=aspect, context=map(dot_to_message, context)
+            )
         return stored.SerializeToString()
 
     def restore(self, stored: snapshot_pb2.VoidedEvents) -> None:
         """Restores everything from a checkpoint."""
         self.events.restore(stored.events)
         self.grants.update(stored.grants)
+        self._revisions.update(stored.revisions)
         for entry in stored.streams:
-            self.streams[stream_from_message(entry.stream)] = entry.last_sequence
+            stream = stream_from_message(entry.stream)
+            self.streams[stream] = entry.last_sequence
+            if entry.pruned:
+                self._pruned_streams.add(stream)
+        for missing in stored.missing_predecessors:
+            key = Key(missing.domain, missing.subject, aspect_by_name(missing.aspect))
+            self.missing_predecessors[key] = context_from_messages(missing.context)
 
 
 def _list_awaited_grants(stream: StreamId, reason: str, tree: AuthorityTable) -> Sequence[str]:

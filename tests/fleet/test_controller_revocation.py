@@ -7,6 +7,8 @@ from datetime import UTC, datetime
 import pytest
 
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
+from tests.fleet.node_config import config_of
+from tests.fleet.replacement import rebuild
 from tests.fleet.replication import assert_log_verifies, audit_entries, create_policy, policies
 from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
 
@@ -132,3 +134,35 @@ def test_a_cutoff_older_than_the_retention_period_is_rejected(fleet: Fleet) -> N
 
     assert "30-day history retention of domain zone" in output.err
     create_policy(zone, "zone/sip", durable_at="global")
+
+
+@pytest.mark.parametrize("is_paused_locally", [False, True])
+def test_nodes_leave_voided_revisions_and_one_edit_reaches_them(
+    fleet: Fleet, is_paused_locally: bool
+) -> None:
+    region = fleet.add_controller("region", level="regional")
+    zone = fleet.add_controller("zone", region)
+    region.ctl("create policy region/sip --config app:port=1 --soak-time 1s --yes")
+    node = fleet.add_node("n1", zone)
+    fleet.advance(seconds=10)
+    theft = datetime.now(UTC).isoformat()
+    for port in (2, 3, 4):
+        region.ctl(f"set policy region/sip --config app:port={port} --yes")
+    fleet.advance(seconds=15)
+    assert config_of(node)["port"] == 4
+    if is_paused_locally:
+        zone.ctl("rollout pause region/sip --in zone --reason suspicious")
+
+    region.stop()
+    fleet.root.ctl(
+        "federation revoke-controller region-control --reason stolen --void-since", theft
+    )
+    fleet.advance(seconds=5)
+    rebuild(fleet, region)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    assert is_paused_locally or config_of(node)["port"] == 1
+
+    region.ctl("set policy region/sip --config app:port=5 --yes")
+    fleet.advance(seconds=15)
+    assert config_of(node)["port"] == 5
+    assert "COMPLETED" in region.ctl("rollout status region/sip").out

@@ -12,6 +12,7 @@ from federation.events.identifiers import Aspect
 from federation.state.applied import AppliedCommit
 from federation.state.conflicts import build_conflict_record
 from federation.sync.name_claims import find_pending_withdrawals, write_withdrawals
+from federation.writes import pruned_values
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.lost_changes import find_pending_lost_changes, write_deletion_conflicts
 from federation.writes.node_chains import find_pending_collisions, record_collisions
@@ -56,6 +57,9 @@ def perform(replica: Replica, applied: AppliedCommit | None) -> None:
         replica.submit(reappend_masked, _ignore)
     if any(iter_pending_drop_records(state, replica.controller.domain)):
         replica.submit(write_drops, _ignore)
+    for key in pruned_values.iter_candidate_keys(state):
+        if pruned_values.is_due(state, replica.identity, key):
+            replica.submit(partial(pruned_values.write_due, key=key), _ignore)
     if state.conflicts.unrecorded and conflicts_to_record(state, replica.controller.name):
         replica.submit(write_conflicts, _ignore)
     if find_pending_lost_changes(state, replica.controller.name):

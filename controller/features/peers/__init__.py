@@ -10,6 +10,7 @@ from controller.features.peers.controller_list import ControllerList
 from controller.features.peers.event_log.api import EventLogMethods
 from controller.features.peers.key_rotation import KeyRotation
 from controller.features.peers.peer_links import PeerLinkRecorder
+from controller.features.peers.pruned_values import PrunedValueReconciler
 from controller.features.peers.reconciler import FederationReconciler
 from controller.features.peers.recovery import MembershipConfirmation, RecoveryReconciler
 from controller.features.peers.signing_keys import SigningKeyService
@@ -40,6 +41,7 @@ def install(host: Host) -> None:
     host.run_on_leader(rotation, needs_signing_key=False)
     host.run_on_leader(FederationReconciler(replica, links.get_latest_clock_ms))
     host.run_on_leader(RecoveryReconciler(replica))
+    host.run_on_leader(PrunedValueReconciler(replica))
     host.run_on_leader(PeerLinkRecorder(replica, links))
     directory = host.config.controller.data_dir / BUNDLES_DIRECTORY
     key = load_bundle_key(host.config.trust.bundle_key)

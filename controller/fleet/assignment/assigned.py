@@ -8,14 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from functools import cache, cached_property
-from typing import Final
 
 from controller.fleet.assignment.evidence import is_down
 from controller.fleet.assignment.guard import OVERRIDE, RenderedSpec, render, why_version_unverified
 from controller.fleet.assignment.record import (
+    EXCLUSION_PREFIX,
     ON_TRACK,
     find_step,
     is_in_transit,
+    list_named_revisions,
     owner_domain,
     read_assignment,
 )
@@ -46,15 +47,13 @@ from controller.fleet.revisions.history import (
     parse_generation,
     read_revision,
 )
-from controller.fleet.state_view import StateView
+from controller.fleet.revisions.marks import RolloutId
+from controller.fleet.state_view import StateView, committed_state
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.applications import find_application_blocker
 from controller.fleet.supply.installed import ContentMatch, compare_content, to_installed_component
 from federation.events.aspects import PLACEMENT
 from souverix.internal.v1.assignment_pb2 import NodePolicyStatus, NodePolicyStatuses, StepComponent
-
-#: Marks a pin that withholds the baseline revision whose ID follows. See `NodeAssignment.pins`.
-_EXCLUSION_PREFIX: Final = "!"
 
 
 class Assignments:
@@ -93,17 +92,22 @@ class Assignments:
             else None
         )
 
-    def is_awaiting_replication(self, policy: str, revision_id: str) -> bool:
+    def is_awaiting_replication(self, policy: str, revision_id: str, time_ms: int | None) -> bool:
         """Returns whether this controller is still waiting for a policy revision to be replicated.
 
-        A revision that was lost in a restore never arrives, so the wait also ends when the policy reaches that
-        revision's generation.
+        A lost revision never arrives. The wait therefore also ends if a revocation has voided the revision, or if the
+        policy has a revision that cannot precede it, given its number and its logical time `time_ms`.
         """
         if self.revision(policy, revision_id) is not None:
+            return False
+        rollout = RolloutId(owner_domain(policy), policy.rpartition("/")[2], revision_id)
+        if committed_state(self.state_view).voided.has_revision(rollout.owner, rollout.subject):
             return False
         history = self.histories.get(policy)
         if history is None or history.latest is None:
             return owner_domain(policy) in path_to(self.state_view, self.domain)
+        if time_ms is not None and history.latest.record.logical_time_ms > time_ms:
+            return False
         return history.latest.generation < parse_generation(revision_id)
 
     def merge(self, node: NodeDeclaration, pins: Mapping[str, str]) -> EffectiveState:
@@ -155,8 +159,8 @@ class AssignedNode:
         pin, baseline = self.record.pins.get(policy, ""), history.baseline
         if not (pin and history.is_staged):
             return id_or_empty(baseline)
-        if pin.startswith(_EXCLUSION_PREFIX):
-            is_excluded = pin == _EXCLUSION_PREFIX + id_or_empty(baseline)
+        if pin.startswith(EXCLUSION_PREFIX):
+            is_excluded = pin == EXCLUSION_PREFIX + id_or_empty(baseline)
             return "" if is_excluded else id_or_empty(baseline)
         revision = self.assignments.revision(policy, pin)
         return (
@@ -170,13 +174,26 @@ class AssignedNode:
             self.record.pins.pop(policy, None)
         else:
             self.record.pins[policy] = revision
+        self.update_revision_times()
 
     def unpin(self, policy: str) -> None:
         """Leaves the node without any revision of a staged policy in `record`, not even the policy's baseline."""
         baseline = id_or_empty(self.assignments.histories[policy].baseline)
         self.record.pins.pop(policy, None)
         if self.is_selected_by(policy, baseline):
-            self.record.pins[policy] = _EXCLUSION_PREFIX + baseline
+            self.record.pins[policy] = EXCLUSION_PREFIX + baseline
+        self.update_revision_times()
+
+    def update_revision_times(self) -> None:
+        """Stores the logical times of exactly the revisions that `record` names, in case one of them gets lost."""
+        times_ms, named = self.record.revision_times_ms, list_named_revisions(self.record)
+        for revision_id in times_ms.keys() - {revision_id for _, revision_id in named}:
+            del times_ms[revision_id]
+        for policy, revision_id in named:
+            if revision_id not in times_ms and (
+                revision := self.assignments.revision(policy, revision_id)
+            ):
+                times_ms[revision_id] = revision.record.logical_time_ms
 
     def is_selected_by(self, policy: str, revision: str) -> bool:
         """Returns whether a revision selects the node. Returns True for an unknown revision."""
@@ -306,9 +323,9 @@ class AssignedNode:
         record = self.record
         if is_in_transit(record, PLACEMENT.read(self.facts, self.domain, self.subject)):
             return "the node has moved, and its assignment has not been replicated yet"
-        for policy, revision in sorted((*record.pins.items(), *record.required_revisions.items())):
-            revision_id = revision.removeprefix(_EXCLUSION_PREFIX)
-            if self.assignments.is_awaiting_replication(policy, revision_id):
+        for policy, revision_id in list_named_revisions(self.record):
+            time_ms = record.revision_times_ms.get(revision_id)
+            if self.assignments.is_awaiting_replication(policy, revision_id, time_ms):
                 return _build_missing_revision_message(policy, revision_id)
         return ""
 
@@ -620,6 +637,5 @@ class _MergeResult:
 def _build_missing_revision_message(policy: str, revision: str) -> str:
     return (
         f"this controller has not received revision {revision} of {policy}; if the revision was lost "
-        "in a restore or a revocation, edit or retry the policy until it reaches revision number "
-        f"{parse_generation(revision)}"
+        "in a restore or a revocation, edit or retry the policy to replace it"
     )

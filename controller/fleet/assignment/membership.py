@@ -152,6 +152,7 @@ def _get_assignment_after_move(
             old_node.is_selected_by(policy, revision.id) for revision in history.revisions
         ):
             record.required_revisions[policy] = id_or_empty(history.latest)
+    node.update_revision_times()
     if record == old_node.record and not earlier_generation:
         return None
     record.generation = max(record.generation, earlier_generation) + 1

@@ -31,6 +31,9 @@ OUTLINE_CACHE_SIZE: Final = 256
 #: The states that a step passes through if nothing goes wrong.
 ON_TRACK: Final = IN_PROGRESS | {StepPhase.SUCCEEDED}
 
+#: Marks a pin that withholds the baseline revision whose ID follows. See `NodeAssignment.pins`.
+EXCLUSION_PREFIX: Final = "!"
+
 _KNOWN_STATES: Final[frozenset[int]] = frozenset(StepPhase)
 
 
@@ -63,7 +66,17 @@ def read_assignment(state_view: StateView, domain: str, subject: str) -> Assignm
             if source in record.pins:
                 merged_record.pins[source] = record.pins[source]
     merged_record.steps.extend(sorted(latest_steps.values(), key=_recency_key))
+    for _, revision_id in list_named_revisions(merged_record):
+        for record in records:
+            if revision_id in record.revision_times_ms:
+                merged_record.revision_times_ms[revision_id] = record.revision_times_ms[revision_id]
     return _normalize_states(merged_record)
+
+
+def list_named_revisions(record: Assignment) -> list[tuple[str, str]]:
+    """Returns the policy and ID of each pinned, excluded or required revision."""
+    entries = sorted((*record.pins.items(), *record.required_revisions.items()))
+    return [(policy, revision.removeprefix(EXCLUSION_PREFIX)) for policy, revision in entries]
 
 
 def _normalize_states(record: Assignment) -> Assignment:

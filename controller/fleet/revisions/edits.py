@@ -35,6 +35,8 @@ MAX_REVISIONS: Final = 100
 #: Maximum number of authors that are remembered between two approvals.
 MAX_AUTHORS: Final = 64
 
+_MAX_UINT64: Final = 2**64 - 1
+
 
 def write_policy(
     proposal: Proposal,
@@ -125,6 +127,8 @@ def draft_revision(
         rollout = RolloutId(
             history.owner, history.policy, _generate_revision_id(state_view, history, record)
         )
+        known_ms = max((each.record.logical_time_ms for each in history.revisions), default=0)
+        record.logical_time_ms = min(max(now_ms, known_ms + 1), _MAX_UINT64)
         record.inherited_revisions.extend(
             _get_inherited_revisions(state_view, history.owner, snapshot)
         )

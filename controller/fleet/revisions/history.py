@@ -622,7 +622,12 @@ def _add_local_stops(
         ids = [revision.id for revision in revisions]
         if stop.revision in ids:
             return ids.index(stop.revision)
-        return sum(other.generation > parse_generation(stop.revision) for other in revisions)
+        # If the stop's revision was lost, later edits reuse its number and the preceding ones.
+        return sum(
+            other.generation > parse_generation(stop.revision)
+            or other.record.logical_time_ms > stop.time.ToMilliseconds() > 0
+            for other in revisions
+        )
 
     # Older stops come first, because they can disqualify a revision as the previous revision of a newer stop.
     for stop in sorted(stops, key=count_newer, reverse=True):

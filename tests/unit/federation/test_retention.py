@@ -6,13 +6,15 @@ from functools import partial
 
 import pytest
 
-from federation.events.aspects import ACTUAL_STATE
+from controller.pki.signing import Ed25519Signer
+from federation.events.aspects import ACTUAL_STATE, PRUNED_VALUE_REQUEST
 from federation.events.chain import PRUNED_EVENT
-from federation.events.codec import Write, stream_from_message
+from federation.events.codec import Write, dot_to_message, stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.state.state import FederationState
 from federation.storage.retention import SupersededEventFinder, can_prune_stream, prune_commits
 from federation.sync.fork_search import PeerPosition, has_position
+from federation.writes import pruned_values
 from federation.writes.receipt import EVENTS_REMOVED, Receipt
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import node_pb2
@@ -186,3 +188,58 @@ def test_sequence_numbers_are_preserved(region: MemoryController) -> None:
         for number, _ in enumerate(run.events, run.first_sequence)
     }
     assert numbers == {write.sequence for write in writes}
+
+
+def recover_pruned_values(at: MemoryController) -> int:
+    """Writes the requests and copies that are due, and returns the number of commits."""
+    commit_count = len(at.commits)
+    for key in list(pruned_values.iter_candidate_keys(at.state)):
+        at.submit(partial(pruned_values.write_due, key=key))
+    return len(at.commits) - commit_count
+
+
+@pytest.mark.parametrize(("void_count", "is_pruned"), [(1, True), (3, True), (3, False)])
+def test_a_pruned_value_returns_when_its_successors_are_voided(
+    root: MemoryController, region: MemoryController, void_count: int, is_pruned: bool
+) -> None:
+    valid = report(region, "valid")
+    root.now_ms = region.now_ms
+    root.receive_from(region)
+    for _ in range(void_count):
+        report(region, "void")
+    if is_pruned:
+        assert keep_days(region, -1) == void_count
+    root.now_ms, region.signer = region.now_ms, Ed25519Signer.generate()
+    root.expel(region.name)
+    root.grant_key(region.name, region.signer.public_key)
+    region.receive_from(root)
+    region.go_on()
+
+    assert recover_pruned_values(region) == is_pruned
+    root.receive(region.name, region.commits[-1].runs[0])
+    assert recover_pruned_values(root) == is_pruned
+    region.receive_from(root)
+
+    assert view(region.state) == view(root.state)
+    [value] = region.state.siblings(Key("region-a", "nodes/n1", ACTUAL_STATE))
+    assert (value.body(), value.stamp) == (valid.body(), valid.stamp)
+    assert recover_pruned_values(region) == recover_pruned_values(root) == 0
+
+
+def test_a_compromised_controller_cannot_have_its_writes_copied(
+    root: MemoryController, region: MemoryController
+) -> None:
+    forged = report(region, "forged")
+    request = event_pb2.PrunedValueRequest(
+        subject=forged.subject, aspect=forged.aspect, wanted=[dot_to_message(forged.dot)]
+    )
+    region.submit(
+        lambda p: p.write(
+            "region-a", "pruned-values/x", PRUNED_VALUE_REQUEST, request, principal="x"
+        )
+    )
+    root.receive_from(region)
+
+    assert recover_pruned_values(root) == 0
+    root.expel(region.name)
+    assert recover_pruned_values(root) == 0

@@ -204,10 +204,37 @@ def test_a_pin_on_a_lost_revision_stops_delivery_until_the_next_revision() -> No
     site.edit({"sip": spec("0.1")}, "old", priority=-1, strategy=None)
     site.write(NODE_ASSIGNMENT, assignment_pb2.NodeAssignment(pins={name_of("base"): "2-00000000"}))
     assert (site.step(), site.delivered()) == (StartResult.NOTHING, {})
-    assert "until it reaches revision number 2" in site.node.blocker
+    assert "edit or retry the policy to replace it" in site.node.blocker
     site.edit(V3)
     assert not site.delivered()
     assert (site.step(), site.delivered()) == (StartResult.TOOK_SLOT, V3)
+
+
+@pytest.mark.parametrize("has_moved", [False, True])
+def test_one_edit_replaces_several_lost_revisions(has_moved: bool) -> None:
+    site = running()
+    site.root.now_ms += (
+        60_000  # A fast clock must not make an earlier revision look like a replacement.
+    )
+    site.edit({"sip": spec("1.1")})
+    site.root.now_ms -= 60_000
+    backup_offset = len(site.root.commits)
+    for version in ("1.2", "1.3", "1.4"):
+        site.edit({"sip": spec(version)})
+    site.step()
+    if has_moved:
+        site.move("b")
+    record, site.domain = site.node.record, "a"
+    del record.steps[:]
+    site.root.set_back(backup_offset)
+    site.write(NODE_ASSIGNMENT, record)
+    assert site.step() is StartResult.NOTHING
+
+    site.root.now_ms += 120_000
+    site.edit(V3)
+
+    assert (site.step(), site.delivered()) == (StartResult.TOOK_SLOT, V3)
+    assert not site.node.blocker
 
 
 def test_a_concurrent_record_does_not_undo_a_later_step() -> None:
