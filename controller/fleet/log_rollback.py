@@ -14,7 +14,7 @@ from controller.fleet.state_view import StateView, committed_state, get_authorit
 from federation.events.aspects import LOG_ROLLED_BACK
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Identity, Key, Lane
-from federation.events.incarnations import is_restored
+from federation.events.incarnations import is_restored, is_valid_incarnation
 from federation.state.dropped_events import MAX_TRACKED_EVENTS
 from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
@@ -48,9 +48,14 @@ def get_latest_record(state_view: StateView, domain: str) -> facts_pb2.LogRolled
     writes = (
         state_view.siblings(rollback_record_key(domain, authority.controller)) if authority else ()
     )
-    if not writes:
+    # A parent copies the incarnation into its own records, so it must not accept an arbitrary string.
+    records = [
+        record
+        for record in (write.body() for write in writes)
+        if not record.incarnation or is_valid_incarnation(record.incarnation)
+    ]
+    if not records:
         return None
-    records = [write.body() for write in writes]
     newest_record = deepcopy(max(records, key=lambda record: record.incarnation))
     newest_record.key_epoch = max(record.key_epoch for record in records)
     return newest_record

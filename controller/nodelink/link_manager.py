@@ -21,6 +21,7 @@ from controller.nodelink.command_dispatch import Dispatcher
 from controller.nodelink.connectivity import ConnectivityRecorder
 from controller.nodelink.drift_correction import DriftCorrector
 from controller.nodelink.duplicate_agents import DuplicateAgents
+from controller.nodelink.fences import FenceGuard
 from controller.nodelink.handshake import (
     ENROLLMENTS_BURST,
     ENROLLMENTS_PER_S,
@@ -100,6 +101,7 @@ class LinkManager:
         self.attestation = AttestationScheduler(replica, self.links, self.verifier, self.budgets)
         self.drift_corrector = DriftCorrector(replica, self.links)
         self.trust_updates = TrustUpdates(self.links, authenticator)
+        self.fence_guard = FenceGuard(replica)
         self.journal: Journal | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 

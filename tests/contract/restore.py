@@ -203,6 +203,20 @@ class RestoreContract:
         await store.restore("snapshot")
         assert await write("after-second-restore", late) > incarnation
 
+    async def test_replicas_restored_from_one_backup_share_an_incarnation(
+        self, start: Start, tmp_path: Path
+    ) -> None:
+        await self._extend(start, "before")
+        incarnations = []
+        for name in ("r1", "r2"):
+            (tmp_path / name).mkdir()
+            continuity.IncarnationFile(tmp_path / name).end("1")
+            running = await start(name)
+            incarnations.append(await write(name, running))
+            await running.stop()
+
+        assert incarnations[0] == incarnations[1] > "1"
+
     async def test_a_root_stops_instead_of_serving_an_empty_log(
         self, store: RestorableStore, start: Start
     ) -> None:

@@ -162,6 +162,22 @@ class TestEtcdRestore(RestoreContract):
 
         assert await write("after", unaware) > "1"
 
+    async def test_replicas_that_notice_one_restore_agree_on_the_incarnation(
+        self, store: EtcdStore, start: Start
+    ) -> None:
+        await self._extend(start, "before")
+        await store.save("snapshot")
+        replicas = [await start("r1"), await start("r2")]
+        await write("lost", *replicas)
+        for running in replicas:
+            await running.until_policies_are("before", "lost")
+            await running.stop_with_current_witness()
+        await store.restore("snapshot")
+
+        first, second = await asyncio.gather(start("r1"), start("r2"))
+
+        assert first.replica.incarnation == second.replica.incarnation > "1"
+
     async def test_standby_keeps_following_if_only_the_revision_decreases(
         self, store: EtcdStore, start: Start
     ) -> None:

@@ -136,6 +136,7 @@ class AgentSession:
             journal = await self._link_manager.require_journal()
             hello = await next_frame(self._requests, "hello")
             check_hello(hello)
+            self._link_manager.fence_guard.check(journal, hello)
             identification = Identification(
                 self._link_manager, journal, hello, self._peer, self._relay
             )
@@ -209,6 +210,7 @@ class AgentSession:
             raise ConnectionRejected(nodelink_pb2.LINK_END_NOT_LEADER, NOT_LEADER_MESSAGE)
         frame = Response(challenge=nodelink_pb2.Challenge(nonce=nonce))
         frame.fence.CopyFrom(self._link_manager.fence(placement.epoch))
+        frame.fence.signature = self._link_manager.fence_guard.sign(frame.fence)
         if self._link_manager.authenticator is not None and hello.exchange_key:
             self._sealer = Sealer(
                 self._link_manager.authenticator.credentials.current, hello, frame

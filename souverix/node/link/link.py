@@ -44,7 +44,7 @@ from souverix.node.link.effects import (
     SendResult,
     StoreFence,
 )
-from souverix.node.link.fences import format_fence, is_stale_fence
+from souverix.node.link.fences import format_fence, is_same_fence, is_stale_fence
 from souverix.node.link.link_states import (
     ALLOWED_FRAMES,
     ESTABLISHED_STATES,
@@ -230,7 +230,11 @@ class Link:
             if self._fence is not None and is_stale_fence(frame.fence, self._fence):
                 detail = f"stale fencing token {format_fence(frame.fence)} (current: {format_fence(self._fence)})"
                 return self.close_stream(LinkTrigger.STALE_FENCE, detail, now_s)
-            if frame.fence != self._fence:
+            if (
+                self._fence is None
+                or not is_same_fence(frame.fence, self._fence)
+                or frame.fence.signature not in (b"", self._fence.signature)
+            ):
                 effects.append(StoreFence(frame.fence))
         try:
             is_complete = self.flow.receive(frame, now_s) is not None

@@ -33,6 +33,7 @@ from souverix.node.clock import Clock, duration, wait_for_any
 from souverix.node.errors import StateUnavailable
 from souverix.node.link.certificates import AgentCertificate, caller_key_hash
 from souverix.node.link.dialling import MAX_BACKOFF_S, MAX_SPREAD_S, DialPlan
+from souverix.node.link.fences import is_same_fence
 from souverix.node.link.link import HANDSHAKE_TIMEOUT_S
 from souverix.node.logs import EventLog
 from souverix.node.relay.session import AgentStream, RelaySession, RelaySessionFull, unwrap_frame
@@ -238,7 +239,9 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
             return False
         if welcome is None or self._store.is_full or not 0 < hello.oldest_report < MAX_SEQUENCE:
             return False
-        return welcome.source == hello.source and welcome.frame.fence == hello.highest_fence
+        return welcome.source == hello.source and is_same_fence(
+            welcome.frame.fence, hello.highest_fence
+        )
 
     async def _receive_batches(
         self, hello: nodelink_pb2.AgentHello, requests: AsyncIterator[Request], key_hash: bytes

@@ -26,7 +26,9 @@ MET = fence(2, "zone-a1", "3", 50)
         (fence(2, "zone-b1", "9", 99), True),
         (fence(3, "zone-b1", "1", 1), False),
         (fence(1, "zone-b1", "9", 99), True),
-        (fence(1, "zone-a1", "9", 99), True),
+        (fence(1, "zone-a1", "9", 99), False),
+        (fence(1, "zone-a1", "3", 50), False),
+        (fence(1, "zone-a1", "3", 49), True),
     ],
 )
 def test_fences_are_compared_by_placement_and_then_within_one_controller(
