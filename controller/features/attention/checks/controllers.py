@@ -14,7 +14,7 @@ from controller.fleet.log_rollback import (
     MAX_REPEATS_PER_RESTORE,
     format_dropped_count,
     format_dropped_event,
-    rollback_record_key,
+    get_latest_record,
 )
 from controller.fleet.state_view import committed_state, get_authority_table
 from controller.fleet.twin.freshness import Freshness
@@ -200,10 +200,9 @@ def check_log_rollback(context: CheckContext, domain: str) -> CheckResult:
     """
     record = get_authority_table(context.state_view).records.get(domain)
     controller = record.controller if record is not None else ""
-    write = context.state_view.winner(rollback_record_key(domain, controller))
-    if write is None:
+    rollback = get_latest_record(context.state_view, domain)
+    if rollback is None:
         return CheckResult()
-    rollback = write.body()
     since_ms = rollback.time.ToMilliseconds()
     end_ms = since_ms + int(context.limits.outcome_shown_for_s * 1000)
     if context.now_ms >= end_ms:
