@@ -9,11 +9,12 @@ import pytest
 
 from souverix.v1 import audit_pb2
 from tests.fleet.fleet import ROOT, Fleet
+from tests.fleet.replication import incarnation
 from tests.fleet.snapshots import read_snapshot
 from tools.lab.stubs import Stub
 
 
-def read_history(api: Stub) -> set[tuple[str, int]]:
+def read_history(api: Stub) -> set[tuple[str, str]]:
     """Checks that the watch sends every listed entry in stream order. Returns the domains and incarnations."""
     entries = read_snapshot(
         api.WatchAuditEntries(audit_pb2.WatchAuditEntriesRequest(from_oldest=True))
@@ -25,7 +26,7 @@ def read_history(api: Stub) -> set[tuple[str, int]]:
         streams[entry.domain, entry.controller, entry.incarnation].append(entry.sequence)
     for sequences in streams.values():
         assert sequences == list(range(1, len(sequences) + 1))
-    return {(domain, incarnation) for domain, _, incarnation in streams}
+    return {(domain, writer_incarnation) for domain, _, writer_incarnation in streams}
 
 
 def test_zone_auditor_sees_only_that_zone(fleet: Fleet) -> None:
@@ -34,7 +35,7 @@ def test_zone_auditor_sees_only_that_zone(fleet: Fleet) -> None:
     user = fleet.add_user("ada", "auditor", "zone")
     api = Stub(fleet.root.channel(user))
 
-    assert read_history(api) == {("zone", 1)}
+    assert read_history(api) == {("zone", "1")}
     verdicts = [
         step.stream
         for step in api.VerifyAudit(audit_pb2.VerifyAuditRequest())
@@ -63,4 +64,4 @@ def test_history_is_complete_after_a_move_a_retirement_a_restart_and_a_restore(
 
     root.restore(root.back_up())
     fleet.advance(seconds=30)
-    assert read_history(root.api) >= {(ROOT, 1), (ROOT, 2), ("zone", 1)}
+    assert read_history(root.api) >= {(ROOT, "1"), (ROOT, incarnation(root)), ("zone", "1")}

@@ -9,7 +9,7 @@ from federation.events.identifiers import Dot, Origin
 A, B = Origin("a", "1"), Origin("b", "1")
 
 dots = st.builds(
-    Dot, st.builds(Origin, st.sampled_from("abc"), st.integers(1, 2)), st.integers(1, 9)
+    Dot, st.builds(Origin, st.sampled_from("abc"), st.sampled_from("12")), st.integers(1, 9)
 )
 contexts = st.lists(dots, max_size=4).map(lambda ds: join([(EMPTY_CONTEXT, d) for d in ds]))
 
