@@ -215,6 +215,8 @@ class Controller(Host):
     def restore(self, backup: Path) -> Output:
         """Erases this host, restores a backup, and starts the controller. Returns the output of `restore`."""
         self.stop()
+        # Two restores in the same virtual millisecond would get their incarnations in random order.
+        self._fleet.advance(seconds=0.002)
         shutil.rmtree(self.directory)
         key = self._fleet.offline_dir / "backup-key.txt"
         output = self.run("restore", backup, "--config", self.settings_file, "--key-file", key)

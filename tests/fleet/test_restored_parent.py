@@ -198,6 +198,9 @@ def test_bundles_merge_the_two_histories_of_a_root(fleet: Fleet, disaster: str, 
     fleet.advance(seconds=JOIN_TIME_S)
     parent.send_bundle(second)
 
+    if disaster == "second-restore":
+        # Nothing has forked. As after any restore, the child learns from a bundle which events to return.
+        root.send_bundle(first)
     exchange(fleet, root, first)
     fleet.advance(seconds=2 * RECONNECT_TIME_S)
     exchange(fleet, parent, second)
