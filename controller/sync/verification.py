@@ -19,8 +19,8 @@ from controller.replica.children import is_child_controller
 from controller.replica.durable_record import DurableRecord
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
-from controller.sync.bundle.peers import get_link_scope
 from controller.sync.driver import SessionDriver, wall_ms
+from controller.sync.link_scope import get_link_scope
 from federation.errors import WrongState
 from federation.events.clock import MAX_AHEAD_MS
 from federation.state.applied import AppliedCommit

@@ -235,7 +235,7 @@ class Controller(Host):
         self.ctl("bundle", "export", "--to", to.id, "--out", directory, *options)
         return sorted(directory.iterdir())
 
-    def send_bundle(self, to: Controller, *options: object, code: int = 0) -> Output:
+    def send_bundle(self, to: Controller, *options: object, code: int | None = 0) -> Output:
         """Exports a bundle with `options` and imports it at a peer. Returns the import's output."""
         return to.ctl("bundle", "import", *self.export_bundle(to, *options), code=code)
 

@@ -21,8 +21,8 @@ from controller.rpc.services import ServicePart
 from controller.scheduling.sliced_scan import iter_in_slices
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.bundle.ledger import BundleLedger
-from controller.sync.bundle.peers import get_link_scope
 from controller.sync.bundle.pending_changes import PendingChanges
+from controller.sync.link_scope import get_link_scope
 from controller.sync.links import Links
 from controller.sync.peer_view import PeerView
 from controller.sync.strategy import get_effective_sync_strategy

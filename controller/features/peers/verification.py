@@ -11,7 +11,8 @@ from controller.fleet.audit.entries import write_audit
 from controller.replica.journal import RebuildRequired
 from controller.replica.replica import Replica
 from controller.rpc.services import ServicePart
-from controller.sync.bundle.peers import get_link_scope, resolve_peer_id
+from controller.sync.bundle.peers import resolve_peer_id
+from controller.sync.link_scope import get_link_scope
 from controller.sync.links import Links
 from federation.errors import InvalidField
 from federation.rules.restrictions import KnownInvalidations

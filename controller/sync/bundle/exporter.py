@@ -17,10 +17,11 @@ from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
 from controller.sync.bundle.payloads import PayloadSelection
-from controller.sync.bundle.peers import AUDITOR_PEER, BundlePeer, get_link_scope
+from controller.sync.bundle.peers import AUDITOR_PEER, BundlePeer
 from controller.sync.bundle.resources import ExportedResources
 from controller.sync.bundle.sboms import SbomSelection
 from controller.sync.content.blobs import get_referenced_chunks
+from controller.sync.link_scope import get_link_scope
 from controller.sync.log_search import search_log
 from federation.events.chain import Signer
 from federation.events.codec import stream_to_message

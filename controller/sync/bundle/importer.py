@@ -37,8 +37,9 @@ from controller.sync.bundle.own_streams import (
     repair_forks,
     require_no_repair,
 )
-from controller.sync.bundle.peers import BundlePeer, get_bundle_peer, get_link_scope
+from controller.sync.bundle.peers import BundlePeer, get_bundle_peer
 from controller.sync.content.stored_sboms import find_missing_chunks, store_chunk
+from controller.sync.link_scope import get_link_scope
 from controller.sync.log_search import search_log
 from controller.sync.verification import StateVerifier
 from federation.errors import InvalidWrite
@@ -382,8 +383,8 @@ class BundleImporter:
                         fork_detector.record_mismatch(stream_from_message(run.stream))
                         continue
                 if status in _RUN_ERRORS:
-                    events = f", events {run.first_sequence} to {run.seal.sequence}"
-                    raise _build_run_error(status, peer, stream_from_message(run.stream), events)
+                    span = f", events {run.first_sequence} to {run.seal.sequence}"
+                    raise _build_run_error(status, peer, stream_from_message(run.stream), span)
             self.bytes_processed = reader.read_bytes
         if fork_detector is not None:
             await repair_forks(self._replica, fork_detector, peer.controller)

@@ -146,6 +146,7 @@ def test_checkpoint_writes_only_changed_parts() -> None:
         "page",
         "control",
         "requests",
+        "sums",
     }
     assert len([name for name in store.parts if name.startswith("requests/")]) == 3
 
@@ -161,8 +162,9 @@ def test_checkpoint_writes_only_changed_parts() -> None:
         "index",
         "control",
         "requests",
+        "sums",
     }
-    assert len(changed) == 5
+    assert len(changed) == 6
 
 
 @pytest.mark.parametrize("damage", [b"\xff", b""])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from controller.sync.bundle.peers import get_link_scope
+from controller.sync.link_scope import get_link_scope
 from federation.errors import NotFound
 from tests.unit.controller.linked_federation import Tree
 
