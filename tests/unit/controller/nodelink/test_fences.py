@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from unittest import mock
 
 from controller.eventlog.errors import Fenced
@@ -10,6 +9,7 @@ from controller.nodelink.fences import build_fence_message
 from controller.pki.signing import Ed25519Signer
 from federation.events.chain import Signer
 from souverix.agent.v1.nodelink_pb2 import LINK_END_BUSY, Fence
+from tests.clock import Clock
 from tests.federation_fixture import ROOT
 from tests.unit.controller.agent_controllers import CONTROLLER
 from tests.unit.controller.harness import Controller
@@ -59,13 +59,13 @@ async def test_replayed_modified_and_foreign_fences_have_no_effect(served: Contr
 
 
 async def test_deposed_leader_does_not_mistake_its_successors_fence_for_a_rollback(
-    served: Controller,
+    served: Controller, clock: Clock
 ) -> None:
     fence = sign_higher_fence(served.replica.signer)
 
     with mock.patch.object(served.replica.log, "put_record", side_effect=Fenced("deposed")):
         response = await ScriptedAgent(served).greet(highest_fence=fence)
-        await asyncio.sleep(1)
+        await clock.advance(seconds=1)
 
     assert response.goodbye.reason == LINK_END_BUSY
     assert served.replica.incarnation == "1"
