@@ -17,7 +17,7 @@ from tests.simulation.year import play_year
 
 
 def main() -> int:
-    """Returns 0 if all invariants hold for every seed."""
+    """Returns 0 if all invariants hold for every seed, and no pair of fault kinds is missing."""
     parser = argparse.ArgumentParser(prog="python -m tests.simulation", description=__doc__)
     parser.add_argument("--scenario", choices=SCENARIOS, default="faults", help="what to simulate")
     parser.add_argument("--seeds", type=int, default=1000, help="how many fleets")
@@ -35,8 +35,11 @@ def main() -> int:
     summary = run_campaign(arguments.start, arguments.seeds, scenario=arguments.scenario)
     for failure in summary.failures[:FAILURES_SHOWN]:
         print(failure)
+    print(summary.format_pairs())
+    for first, second in summary.missing_pairs:
+        print(f"{first} and {second} never occurred together")
     print(summary)
-    return 1 if summary.failures else 0
+    return 1 if summary.failures or summary.missing_pairs else 0
 
 
 def _one(play: Callable[..., Figures], seed: int, plant: str | None, *, verbose: bool) -> int:

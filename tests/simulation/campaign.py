@@ -11,9 +11,11 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import combinations
 
 from tests.simulation.disasters.play import play_disaster
 from tests.simulation.history import Figures
+from tests.simulation.mix import SHARES
 from tests.simulation.run import simulate, simulate_rollouts
 
 #: Maximum number of worker processes. The smallest machine has two cores.
@@ -27,6 +29,9 @@ SEEDS_A_LINE = 1000
 
 #: Number of failures that are shown in full. The others are counted.
 FAILURES_SHOWN = 10
+
+#: Number of seeds from which a campaign fails unless every pair of fault kinds has occurred together.
+SEEDS_FOR_ALL_PAIRS = 1000
 
 #: The simulations that a seed can drive.
 SCENARIOS: dict[str, Callable[..., Figures]] = {
@@ -66,13 +71,31 @@ class Summary:
         self.figures.add(other.figures)
         self.failures.extend(other.failures)
 
+    @property
+    def missing_pairs(self) -> list[tuple[str, str]]:
+        """The pairs of fault kinds that never occurred together, although the campaign was large enough."""
+        pairs = combinations(sorted(SHARES), 2) if self.seeds >= SEEDS_FOR_ALL_PAIRS else ()
+        return [pair for pair in pairs if not self.figures.pairs[pair]]
+
+    def format_pairs(self) -> str:
+        """Returns a table of the number of passing fleets in which two fault kinds both took effect."""
+        kinds = sorted(SHARES)
+        rows = [["", *(kind[:5] for kind in kinds)]]
+        rows += [
+            [kind, *(str(self.figures.pairs[other, kind]) for other in kinds if other <= kind)]
+            for kind in kinds
+        ]
+        return "\n".join(
+            f"{name:<10}" + "".join(f"{cell:>6}" for cell in cells) for name, *cells in rows
+        )
+
     def __str__(self) -> str:
         figures = self.figures
         rate = self.seeds / self.seconds if self.seconds else 0.0
         return (
             f"seeds={self.seeds} seconds={self.seconds:.1f} seeds/s={rate:.1f} events={figures.events} "
             f"writes={figures.writes} conflicts={figures.conflicts} transfers={figures.transfers} "
-            f"crashes={figures.crashes} cuts={figures.cuts} rotations={figures.rotations} "
+            f"crashes={figures.crashes} cuts={figures.cuts} operator_actions={figures.operator_actions} "
             f"expulsions={figures.expulsions} forgeries={figures.forgeries} restores={figures.restores} "
             f"dropped={figures.dropped} removed={figures.removed} "
             f"clashes={figures.clashes} retirements={figures.retirements} "

@@ -13,7 +13,6 @@ from controller.replica.node_rules import check_autonomy
 from controller.replica.writes import WriteContext
 from federation.errors import AuthorityError, FederationError, NotFound
 from federation.events.aspects import ACTUAL_STATE, AUTHORITY, DOMAIN_SPEC, EXISTENCE
-from federation.events.causality import CausalContext, join
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Aspect, Key
 from federation.rules.authority import AutonomyPermission, WriteRoute
@@ -23,7 +22,7 @@ from federation.writes.transfers import plan_transfer
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import audit_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.simulation.fleet import STRATEGIES, Controller, Fleet
-from tests.simulation.history import Place, Tenure
+from tests.simulation.history import Place, Tenure, WriteId, get_execution, identify
 from tests.simulation.passing import pass_on
 from tests.simulation.replica import Decision, Replica
 from tests.simulation.world import InvariantViolated
@@ -168,6 +167,7 @@ class Clients:
         def done(moved: bool | None, error: Exception | None) -> None:
             if moved:
                 self._fleet.history.figures.transfers += 1
+                self._fleet.history.faults.add("transfer")
                 world.trace(f"{actor.name} moves {child.domain} to {target}, forced={force}")
 
         if replica is not None:
@@ -183,7 +183,7 @@ class Clients:
 
         def reply(place: Place | None) -> None:
             if not world.happens(REPLY_LOST):
-                world.after(world.between(0, 5), self._answered, request, place, controller)
+                world.after(world.between(0, 5), self._answered, request, place)
 
         again = controller if world.happens(0.7) else self._near(request.domain)
         world.after(RETRY_MS, self._ask, request, again)
@@ -191,13 +191,13 @@ class Clients:
         if replica is not None:
             replica.when_awake(self._execute, replica, request, (), reply)
 
-    def _answered(self, request: Request, place: Place | None, controller: Controller) -> None:
+    def _answered(self, request: Request, place: Place | None) -> None:
         if not request.answered:
             request.answered = True
             if place is not None:
                 history = self._fleet.history
                 history.figures.acknowledged += 1
-                history.acknowledged.append((request.request_id, controller.name, place))
+                history.acknowledged.append((request.request_id, place[0].origin.controller))
 
     def _execute(
         self,
@@ -300,7 +300,8 @@ class Clients:
                     f"{replica.name} refuses {request.request_id}, which surely nobody executed",
                 )
             raise AuthorityError("it may have been executed where it was passed on to")
-        self._fleet.history.note_execution(request.request_id, replica.state)
+        if request.request_id in replica.state.executed:
+            raise InvariantViolated("I9", f"{replica.name} executes {request.request_id} again")
         values = self._values(proposal, request)
         mark = proposal.mark()
         write = proposal.write(
@@ -316,17 +317,17 @@ class Clients:
         self._audit(proposal, request.domain, request.request_id)
         place = (stream, write.sequence)
         history = self._fleet.history
-        history.deleted[(*place, write.stamp)] = values
+        history.deleted[get_execution(write)] = values
         assert record is not None
-        history.tenures[(*place, write.stamp)] = Tenure(
+        history.tenures[get_execution(write)] = Tenure(
             tuple(record.since), not unconfirmed, _knows_last_write_wins(replica, request.domain)
         )
         history.figures.strategy_changes += request.aspect == "domain_spec"
-        history.ways[(*place, write.stamp)] = (*way, replica.process)
+        history.ways[get_execution(write)] = (*way, replica.process)
         history.figures.unconfirmed += unconfirmed
         return Decision(place=place)
 
-    def _values(self, proposal: Proposal, request: Request) -> CausalContext:
+    def _values(self, proposal: Proposal, request: Request) -> list[WriteId]:
         """Returns which values of the subject the controller has seen. Raises `NotFound` for a change of a deleted
         subject.
         """
@@ -334,7 +335,7 @@ class Clients:
         if request.aspect != "existence" and existence is not None and not existence.body().exists:
             raise NotFound(f"{request.subject} is deleted")
         keys = [Key(request.domain, request.subject, aspect) for aspect in VALUE_ASPECTS]
-        return join((w.context, w.dot) for key in keys for w in proposal.siblings(key))
+        return [identify(key.domain, w) for key in keys for w in proposal.siblings(key)]
 
     def _audit(self, proposal: Proposal, domain: str, request_id: str) -> None:
         write_audit(

@@ -183,9 +183,9 @@ class Endpoint:
         closed = False
         for effect in pending:
             if isinstance(effect, Send):
-                self.replica.controller.fleet.history.figures.waits += bool(
-                    effect.frame.credit.waits
-                )
+                if effect.frame.credit.waits:
+                    self.replica.controller.fleet.history.figures.waits += 1
+                    self.replica.controller.fleet.history.faults.add("throttling")
                 self._bound_credit(effect.frame)
                 self.session.transport.put(effect.frame, is_backlog=effect.is_backlog)
             elif isinstance(effect, ReadLog):

@@ -24,19 +24,21 @@ class Faults:
         """Causes one random fault."""
         chosen = self._world.chance.random() * (0.85 if spares_clocks else 1)
         if chosen < 0.15:
-            self._cut()
+            self.cut()
         elif chosen < 0.55:
-            self._partition()
+            self.partition()
         elif chosen < 0.7:
             self.crash()
         elif chosen < 0.85:
-            self._pause()
+            self.pause()
         else:
-            self._bend_clock()
+            self.bend_clock()
 
     def fill_log(self) -> None:
         """The log of a controller is full for a while."""
-        controller: Controller = self._world.chance.choice(self._fleet.contested)
+        controller: Controller = self._world.chance.choice(
+            [*self._fleet.contested, self._world.chance.choice(self._fleet.controllers)]
+        )
         self._world.trace(f"the log of {controller.name} is full")
         self._fleet.history.figures.full_logs += 1
         controller.log.is_full = True
@@ -71,13 +73,16 @@ class Faults:
             return self._world.chance.choice(path)
         return self._world.between(1, len(self._fleet.controllers) - 1)
 
-    def _cut(self) -> None:
+    def cut(self) -> None:
+        """Breaks the connections of a link."""
         child = self._link()
         cut = self._fleet.network.cut(child, silently=self._world.happens(0.3))
         self._fleet.history.figures.cuts += cut
         self._world.trace(f"the link of c{child} is cut")
 
-    def _partition(self) -> None:
+    def partition(self) -> None:
+        """Blocks a link for a while, in one direction or both."""
+        self._fleet.history.faults.add("partition")
         world = self._world
         child = self._link()
         directions = world.chance.choice(([UP, DOWN], [UP, DOWN], [UP], [DOWN]))
@@ -93,15 +98,18 @@ class Faults:
         if replica is None:
             return
         self._fleet.history.figures.crashes += 1
+        self._fleet.history.faults.add("crash")
         replica.crash()
         controller = replica.controller
         self._world.after(LEASE_MS, controller.elect)
         self._world.after(self._world.between(50, 1500), replica.come_back)
 
-    def _pause(self) -> None:
+    def pause(self) -> None:
+        """Pauses a leader for a while."""
         replica = self._any_leader()
         if replica is None or replica.paused:
             return
+        self._fleet.history.faults.add("pause")
         replica.pause()
         self._world.after(LEASE_MS, replica.controller.elect)
         self._world.after(self._world.between(50, 1500), self._wake, replica)
@@ -113,7 +121,9 @@ class Faults:
     def _any_leader(self) -> Replica | None:
         return self._world.chance.choice(self._fleet.controllers).leader
 
-    def _bend_clock(self) -> None:
+    def bend_clock(self) -> None:
+        """Skews, freezes or advances a controller's clock."""
+        self._fleet.history.faults.add("clock")
         world = self._world
         controller: Controller = world.chance.choice(self._fleet.controllers)
         how = world.chance.random()

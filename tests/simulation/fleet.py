@@ -12,22 +12,23 @@ from federation.events.identifiers import Origin
 from federation.events.incarnations import FIRST_INCARNATION, choose_restored_incarnation
 from federation.rules.root_succession import genesis_message
 from federation.state.applied import AppliedCommit
-from federation.state.retirement import retirement_key
 from federation.state.state import FederationState
 from federation.sync.backoff import Backoff
 from federation.sync.child_limits import ChildBudget
 from federation.sync.settings import PeerRole
 from federation.writes.proposal import BuiltCommit, Proposal
-from federation.writes.signing_blocked import blocked_reason
+from federation.writes.signing_blocked import check_signing_key
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import authority_pb2, child_limit_pb2, domain_pb2
 from tests.simulation import duties
 from tests.simulation.backups import Backups
+from tests.simulation.bundles import Courier, MemoryLedger
 from tests.simulation.endpoint import Endpoint
 from tests.simulation.history import History
 from tests.simulation.keys import ROOT, KeyedHashSigner, signer_of
 from tests.simulation.moving import Moving
 from tests.simulation.network import SLOW_MS, Connection, Link, Network
+from tests.simulation.recovery import Leader
 from tests.simulation.replica import Replica
 from tests.simulation.simulated_log import SimulatedLog
 from tests.simulation.world import World
@@ -83,10 +84,9 @@ class Controller:
         self.parent_domain = f"d{parent}" if parent is not None else ""
         #: Its signing keys, the newest last. The log says which one is valid.
         self.signers = [signer_of(self.name)]
-        #: The index of the oldest key that it still has. The key that a revocation grants replaces the earlier ones.
-        self.oldest_signer = 0
-        #: The committed key rotations by old key ID. Like the keys, they survive a restore.
-        self.rotations: dict[str, facts_pb2.KeySuccession] = {}
+        self.ledger = MemoryLedger()
+        #: Carries bundles to and from its parent. None if the link is a network connection.
+        self.courier: Courier | None = None
         self.log = SimulatedLog(self.name)
         #: The lowest incarnation under which it may write, as stored beside the log.
         self.incarnation = FIRST_INCARNATION
@@ -141,12 +141,11 @@ class Controller:
 
     def signer_for(self, state: FederationState) -> KeyedHashSigner:
         """Returns the newest key that is valid according to the log."""
-        signers = self.signers[self.oldest_signer :]
-        for signer in reversed(signers):
-            known = state.keys.has_key(self.name, signer.key_id)
-            if known and not blocked_reason(state, self.origin(state), self.domain, signer.key_id):
+        known = [each for each in self.signers[1:] if state.keys.has_key(self.name, each.key_id)]
+        for signer in reversed(known):
+            if not check_signing_key(state, self.origin(state), self.domain, signer.key_id):
                 return signer
-        return signers[0]
+        return self.signers[0]
 
     def origin(self, state: FederationState) -> Origin:
         """Returns the origin under which it writes. After a revoked or lost incarnation, it uses a later one."""
@@ -219,6 +218,13 @@ class Controller:
             e.child == self.number and e.is_syncing for e in above.endpoints
         )
 
+    @property
+    def is_in_sync(self) -> bool:
+        """Whether the link to the parent has nothing left to carry."""
+        if self.courier is not None:
+            return self.courier.is_idle
+        return self.is_linked and all(end.session.is_in_sync for end in self.level_ends())
+
     def level_ends(self) -> list[Endpoint]:
         """Returns the existing ends of the link to the parent."""
         above = self.fleet.controllers[self.parent].leader if self.parent is not None else None
@@ -227,7 +233,12 @@ class Controller:
 
     def dial_soon(self) -> None:
         """Connects to the parent after a delay, unless it is doing so already."""
-        if self.parent is None or self._dialling or (self.is_dismissed and self.fleet.healed):
+        if (
+            self.parent is None
+            or self.courier
+            or self._dialling
+            or (self.is_dismissed and self.fleet.healed)
+        ):
             return
         self._dialling = True
         world = self.fleet.world
@@ -248,7 +259,7 @@ class Controller:
         if leader.paused:
             leader.when_awake(self.dial_soon)
             return
-        if above is None or not link.is_clear or not self.fleet.may_dial(self):
+        if above is None or not link.is_clear or not self.fleet.may_connect(self):
             self.dial_soon()
             return
         connection = Connection(self.fleet.world, link)
@@ -302,8 +313,8 @@ class Fleet:
             for n in range(1, len(parents))
         }
         self.network = Network(world, links, parents)
-        #: The restores of backups; None if there are none.
-        self.backups: Backups | None = None
+        self.backups = Backups(self)
+        self.leaders: dict[Replica, Leader] = {}
         has_rollouts = world.happens(WITH_ROLLOUTS) and len(parents) <= MAX_ROLLOUT_CONTROLLERS
         self.rollout_terms = RolloutTerms(has_rollouts, world.between(1, 4), world.happens(0.4))
         #: The rollouts and their nodes; None if there are none.
@@ -332,15 +343,29 @@ class Fleet:
         """Returns the controllers that have a parent, and that it has not refused as retired."""
         return [each for each in self.controllers[1:] if not each.is_dismissed]
 
+    @property
+    def members(self) -> list[Controller]:
+        """The controllers that are not retired."""
+        return [each for each in self.controllers if not self.is_retired(each.domain)]
+
     def is_retired(self, domain: str) -> bool:
-        """Returns whether any log has the retirement of a controller's domain, or of one above it. A domain with a
-        shared id may be below any of them.
-        """
+        """Returns whether the root knows that a controller's domain, or one of its ancestors, is retired."""
         at = self.controller_of_domain.get(domain)
-        if at is None:
-            return any(self.is_retired(each.domain) for each in self.controllers)
-        is_named = retirement_key(domain) in self.history.by_key
-        return is_named or (at.parent is not None and self.is_retired(at.parent_domain))
+        is_named = domain in leader_of(self.root).state.authority.retired
+        return is_named or (at is not None and self.is_retired(at.parent_domain))
+
+    def open_air_gap(self, child: Controller) -> None:
+        """Makes bundles the only link between a controller and its parent. Call it before `start`."""
+        self.world.trace(f"{child.name} is air-gapped")
+        child.courier = Courier(child, self.controllers[self.parents[child.number]])
+
+    def close_air_gaps(self) -> bool:
+        """Connects all air-gapped controllers to the network. Returns False if there are none."""
+        children = [each for each in self.controllers if each.courier]
+        for child in children:
+            child.courier = None
+            child.dial_soon()
+        return bool(children)
 
     def switch(self, source: Controller, name: str, parent: Controller) -> Controller:
         """The host of a moved controller runs its successor from now on: with the same keys, and an empty log."""
@@ -372,12 +397,17 @@ class Fleet:
         """Returns whether events are exchanged over the link of a child."""
         return self.controllers[child].is_linked
 
-    def may_dial(self, child: Controller) -> bool:
-        """Returns whether a child may open a connection to its parent's leader."""
+    def may_connect(self, child: Controller) -> bool:
+        """Returns whether a child can reach its parent's leader."""
         return self.rollouts is None or child.domain not in self.rollouts.partitioned
 
     def reconcile(self, replica: Replica, applied: AppliedCommit | None) -> None:
-        """Does a leader's work that only some fleets have. `applied` is its last commit, or None after an election."""
+        """Does a leader's background work. `applied` is its last commit, or None after an election."""
+        if applied is None:
+            self.leaders[replica] = Leader(replica)
+        else:
+            self.leaders[replica].copies.on_commit(applied)
+        self.leaders[replica].reconcile()
         if self.rollouts is not None:
             self.rollouts.note(replica, applied)
         if self.moving is not None:
@@ -426,14 +456,22 @@ class Fleet:
             self.world.after(TICK_MS, self._tick)
 
     def tick(self) -> None:
-        """Tells all sessions that time has passed."""
+        """Tells all sessions that time has passed, and carries bundles."""
         for controller in self.controllers:
+            if controller.courier is not None:
+                controller.courier.travel(TICK_MS // 2)
             for replica in controller.replicas:
                 for endpoint in list(replica.endpoints):
                     replica.when_awake(endpoint.tick)
                 replica.when_awake(duties.look_at_clocks, replica)
         if self.rollouts is not None:
             self.rollouts.tick()
+
+
+def leader_of(controller: Controller) -> Replica:
+    """Returns the leader of a controller that must have one."""
+    assert controller.leader is not None
+    return controller.leader
 
 
 def _random_tree(world: World) -> list[int]:

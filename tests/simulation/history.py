@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter, defaultdict
+from collections.abc import Iterable
 from dataclasses import dataclass, field
+from itertools import combinations_with_replacement
 from typing import NamedTuple
 
-from federation.events.causality import CausalContext
+from federation.events.causality import covers
 from federation.events.clock import MAX_AHEAD_MS, ms_to_hlc
 from federation.events.codec import Term, Write
-from federation.events.identifiers import Key, StreamId
+from federation.events.identifiers import Key, Origin, StreamId
 from federation.state.state import FederationState
 from federation.writes.proposal import BuiltCommit
 from souverix.internal.v1 import event_pb2
@@ -23,6 +25,36 @@ Place = tuple[StreamId, int]
 
 #: Ids that several controllers give to domains. Only `tests.simulation.namesakes` checks what is in those domains.
 SHARED_IDS = ("staging", "testing", "edge")
+
+#: The reason of every revocation that voids events which its author has received.
+VOID_SINCE = "compromised earlier"
+
+
+class WriteId(NamedTuple):
+    """Identifies a write, also after a repair has appended it again under another sequence number."""
+
+    key: Key
+    #: The request ID. For a write without one: its writer, its timestamp, and the source of a move's copy.
+    request: str | tuple[str, int, bytes]
+
+
+def identify(domain: str, write: Write) -> WriteId:
+    """Returns the identity of a write in a domain."""
+    request = write.request_id or (
+        write.origin.controller,
+        write.stamp,
+        write.event().moved_from.SerializeToString(),
+    )
+    return WriteId(Key(domain, write.subject, write.aspect), request)
+
+
+#: One execution of a request: its ID, the controller, and the timestamp.
+Execution = tuple[str, str, int]
+
+
+def get_execution(write: Write) -> Execution:
+    """Returns the execution that made a client's write."""
+    return write.request_id, write.origin.controller, write.stamp
 
 
 class Tenure(NamedTuple):
@@ -48,11 +80,10 @@ class Figures:
     transfers: int = 0
     strategy_changes: int = 0
     unconfirmed: int = 0
-    rotations: int = 0
     expulsions: int = 0
     forgeries: int = 0
     restores: int = 0
-    #: Events that were lost after a second restore, and told of.
+    #: Writes that a fork or a revocation has voided, and that a report names.
     dropped: int = 0
     full_logs: int = 0
     #: Messages that told a child to wait, because it had reached its limit.
@@ -67,6 +98,9 @@ class Figures:
     #: Zones that were admitted with their grant after a restore.
     admissions: int = 0
     bundles: int = 0
+    operator_actions: int = 0
+    #: The number of fleets in which two fault kinds, in alphabetical order, both took effect.
+    pairs: Counter[tuple[str, str]] = field(default_factory=Counter, repr=False)
 
     def add(self, other: Figures) -> None:
         """Adds the numbers of another simulation."""
@@ -82,13 +116,26 @@ class History:
     digests: SeenDigests = field(default_factory=SeenDigests)
     writes: dict[Place, Write] = field(default_factory=dict)
     by_key: defaultdict[Key, list[Write]] = field(default_factory=lambda: defaultdict(list))
-    #: The request, the process that answered its client, and what it wrote.
-    acknowledged: list[tuple[str, str, Place]] = field(default_factory=list)
-    executions: defaultdict[str, list[Place]] = field(default_factory=lambda: defaultdict(list))
-    #: By stream, number and timestamp, because only one of two drafts for the same place became durable.
-    tenures: dict[tuple[StreamId, int, int], Tenure] = field(default_factory=dict)
-    #: Keys as in `tenures`. Values: the processes that forwarded the request, and last the one that executed it.
-    ways: dict[tuple[StreamId, int, int], tuple[str, ...]] = field(default_factory=dict)
+    #: The fault kinds that have taken effect.
+    faults: set[str] = field(default_factory=set)
+    #: The controllers that were restored or revoked, and so may not know what they have written.
+    forgetful: set[str] = field(default_factory=set)
+    #: The domains in which such a controller has started a term that already had another master-of-record.
+    reissued_terms: set[str] = field(default_factory=set)
+    #: Each acknowledged request, with the controller that executed it.
+    acknowledged: list[tuple[str, str]] = field(default_factory=list)
+    #: The requests that a restore has removed from a controller's log, with that controller.
+    destroyed: set[tuple[str, str]] = field(default_factory=set)
+    #: The durable executions of each request, and those whose commit also had an audit entry.
+    executions: defaultdict[str, set[Execution]] = field(default_factory=lambda: defaultdict(set))
+    audited: set[tuple[str, str]] = field(default_factory=set)
+    #: For each write: the values that its writer replaced.
+    replaced: defaultdict[WriteId, set[WriteId]] = field(default_factory=lambda: defaultdict(set))
+    #: Every write with its writer and timestamp, to recognize it when it is appended again.
+    originals: set[tuple[WriteId, Execution]] = field(default_factory=set)
+    tenures: dict[Execution, Tenure] = field(default_factory=dict)
+    #: The processes that forwarded the request, and last the one that executed it.
+    ways: dict[Execution, tuple[str, ...]] = field(default_factory=dict)
     #: By process and request id: forwarded attempts whose outcome is unknown to that process.
     doubtful: Counter[tuple[str, str]] = field(default_factory=Counter)
     #: (domain, since) -> the one master that its authority records name.
@@ -98,64 +145,77 @@ class History:
     #: Limits of effective timestamps, from the time at which the root received the events: last numbers of runs, and
     #: limits.
     received_at_root: dict[StreamId, tuple[list[int], list[int]]] = field(default_factory=dict)
-    #: Keys as in `tenures`: deletion -> the values that its writer had seen.
-    deleted: dict[tuple[StreamId, int, int], CausalContext] = field(default_factory=dict)
+    #: For each deletion: the values that its writer had seen.
+    deleted: dict[Execution, list[WriteId]] = field(default_factory=dict)
     #: For restored logs: the first event under a number that was later used for another one.
     rewritten: defaultdict[Place, list[Write]] = field(default_factory=lambda: defaultdict(list))
 
-    def note_commit(self, controller: str, built: BuiltCommit) -> None:
-        """A controller's own events became durable."""
+    def count_pairs(self) -> None:
+        """Records which fault kinds have occurred together."""
+        self.figures.pairs = Counter(combinations_with_replacement(sorted(self.faults), 2))
+
+    def note_commit(self, state: FederationState, origin: Origin, built: BuiltCommit) -> None:
+        """A commit by `origin` became durable. `state` is the writer's state before it."""
+        overlay: dict[Key, tuple[Write, ...]] = {}
         for (stream, _), run in built.prepared.items():
-            if stream.origin.controller != controller:
-                continue
-            for write in run.writes:
-                if write is None:
-                    continue
+            for write in filter(None, run.writes if stream.origin == origin else ()):
                 place = (stream, write.sequence)
                 if place in self.writes:
-                    if not self.figures.restores:
+                    if origin.controller not in self.forgetful:
                         raise InvariantViolated("I3", f"{place} was written twice")
                     self.rewritten[place].append(self.writes[place])
-                if stream.domain in SHARED_IDS:
-                    self.writes[place] = write
-                    continue
-                limit = ms_to_hlc(built.commit.time_ms + MAX_AHEAD_MS + 1)
-                # Lost events that are appended again keep their timestamp, and so do the copies of a move.
-                is_ahead = write.stamp > limit and not write.event().HasField("moved_from")
-                if is_ahead and not self.figures.restores:
-                    raise InvariantViolated(
-                        "I7", f"{place} is stamped {write.stamp >> 16} ms, at {limit >> 16} ms"
-                    )
                 self.writes[place] = write
                 if write.aspect == "audit":
+                    self.audited.add((write.body().request_id, origin.controller))
                     continue
-                key = Key(stream.domain, write.subject, write.aspect)
-                self.by_key[key].append(write)
-                if write.request_id and write.aspect.contested:
-                    self.figures.writes += 1
-                    self.executions[write.request_id].append(place)
+                name = identify(stream.domain, write)
+                values = overlay.get(name.key) or state.siblings(name.key)
+                replaced = [each for each in values if covers(write.context, each.dot)]
+                overlay[name.key] = (*(each for each in values if each not in replaced), write)
+                is_repeated = (name, get_execution(write)) in self.originals
+                if not (is_repeated and built.commit.repair.HasField("reappended")):
+                    self.replaced[name].update(identify(stream.domain, each) for each in replaced)
+                if not is_repeated:
+                    self._note_original(name, write, built.commit.time_ms)
+
+    def _note_original(self, name: WriteId, write: Write, time_ms: int) -> None:
+        limit = ms_to_hlc(time_ms + MAX_AHEAD_MS + 1)
+        # Copies and reinstated decisions keep the timestamp of their original.
+        if (
+            write.stamp > limit
+            and not write.event().HasField("moved_from")
+            and all(each.stamp != write.stamp for each in self.by_key[name.key])
+        ):
+            raise InvariantViolated(
+                "I7", f"{name} is stamped {write.stamp >> 16} ms, at {limit >> 16} ms"
+            )
+        self.originals.add((name, get_execution(write)))
+        self.by_key[name.key].append(write)
+        if write.aspect == "stream_sealed":
+            self.forgetful.add(write.body().controller)
+            self.faults.add("void-since" if write.body().reason == VOID_SINCE else "revocation")
+        elif write.aspect == "retirement":
+            self.faults.add("retirement")
+        elif write.aspect == "name_collision":
+            self.faults.add("collision")
+        if write.request_id and write.aspect.contested:
+            self.figures.writes += 1
+            self.executions[write.request_id].add(get_execution(write))
+
+    def add_superseded(self, writes: Iterable[WriteId]) -> set[WriteId]:
+        """Returns some writes, together with all that they have replaced directly or indirectly."""
+        found = set(writes)
+        pending = list(found)
+        while pending:
+            if new := self.replaced[pending.pop()] - found:
+                found |= new
+                pending += new
+        return found
 
     def wrote(self, place: Place, raw: bytes) -> bool:
         """Returns whether the stream's controller ever wrote this event."""
         written = [*self.rewritten.get(place, ()), self.writes.get(place)]
         return any(write is not None and write.raw == raw for write in written)
-
-    def note_execution(self, request_id: str, state: FederationState) -> None:
-        """A controller with this state executes a request (I9)."""
-        if self.figures.restores:
-            return  # A controller that has forgotten the request executes it again.
-        for stream, sequence in self.executions.get(request_id, ()):
-            held = state.streams.get(stream)
-            if held is not None and held.applied >= sequence:
-                raise InvariantViolated(
-                    "I9",
-                    f"{state.controller} executes {request_id} again, having {stream} {sequence}",
-                )
-
-    def tenure_of(self, key: Key, write: Write) -> Tenure | None:
-        """Returns the tenure under which a client's write was made; None for other writes."""
-        stream = StreamId(key.domain, write.origin, key.aspect.lane)
-        return self.tenures.get((stream, write.sequence, write.stamp))
 
     def note_received_at_root(self, stream: StreamId, run: event_pb2.Run, bound: int) -> None:
         """The root received a run. `bound` is the highest timestamp that correct clocks could have given it (I7)."""

@@ -6,19 +6,19 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from federation.events.causality import covers
 from federation.events.clock import MAX_AHEAD_MS, ms_to_hlc
 from federation.events.codec import Write
 from federation.events.identifiers import Dot, Key, Lane, Origin, StreamId
 from federation.events.merge import conflicting_writes
 from federation.state.deletions import VALUE_ASPECTS
+from federation.state.name_collisions import is_blocked_by_collision
 from federation.state.state import FederationState
 from federation.writes.pending_records import conflicts_to_record
-from souverix.internal.v1 import event_pb2
 from tests.simulation.digests import check_peers_verify
 from tests.simulation.fleet import Controller, Fleet
-from tests.simulation.history import SHARED_IDS, Tenure
+from tests.simulation.history import SHARED_IDS, Tenure, get_execution, identify
 from tests.simulation.keys import ROOT, VERIFIER
+from tests.simulation.losses import check_losses, is_reported, iter_writes, list_reports
 from tests.simulation.observed_state import ObservedState
 from tests.simulation.replica import MAX_REPLAYS
 from tests.simulation.world import InvariantViolated
@@ -29,52 +29,44 @@ HONEST_SKEW_MS = 3_000
 #: What a controller knows of a domain: key -> (concurrent values, the winner, its effective timestamp).
 View = dict[str, dict[Key, tuple[Any, ...]]]
 
+#: The events of a log that no repair has dropped.
+Stored = list[tuple[StreamId, Write]]
+
 
 def check(fleet: Fleet) -> None:
     """Checks all invariants."""
     states = {c.name: _state(c) for c in fleet.controllers}
-    void = _Void(fleet, states[fleet.root.name])
+    root = states[fleet.root.name]
+    stored = list(iter_writes(map(root.validity.truncations.filter_commit, fleet.root.log.commits)))
+    void = _Void(fleet, stored)
     _check_void(fleet, states, void)
     _check_level(fleet, states)
     _check_authority(fleet, states)
     _check_convergence(fleet, states)
-    if fleet.history.figures.restores:
-        # After a restore, an event number can stand for several events, so checks that use numbers are left out.
-        assert fleet.backups is not None
-        fleet.backups.check()
-    else:
-        _check_losses(fleet, states, void)
-        if not fleet.history.figures.expulsions:
-            _check_deletions(fleet, states[fleet.root.name])
-        _check_durability(fleet)
-        _check_requests(fleet, void)
-        _check_audit(fleet, states, void)
+    _check_merge(fleet, states, stored)
+    _check_deletions(fleet, root)
+    _check_durability(fleet)
+    check_losses(fleet)
+    _check_requests(fleet)
+    _check_audit(fleet, stored, void)
     _check_terms(fleet, states)
     _check_clocks(fleet, states)
     _check_replay(fleet, states)
 
 
-def check_remaining(fleet: Fleet) -> None:
-    """Checks what still holds after retirements. The root lacks what was written beyond a refused link."""
-    states = {c.name: _state(c) for c in fleet.controllers}
-    _check_level(fleet, states)
-    _check_authority(fleet, states)
-    _check_convergence(fleet, states)
-    if not fleet.history.figures.restores:
-        _check_durability(fleet)
-    _check_replay(fleet, states)
-
-
 class _Void:
-    """What revocations make void, computed independently of the core from the revocations at the root."""
+    """What revocations make void, computed independently of the core from the revocations in the root's log."""
 
-    def __init__(self, fleet: Fleet, root: FederationState) -> None:
+    def __init__(self, fleet: Fleet, stored: Stored) -> None:
         self._seals: defaultdict[str, list[Any]] = defaultdict(list)
-        for commit in map(root.validity.truncations.filter_commit, fleet.root.log.commits):
-            for run in commit.runs:
-                for event in map(event_pb2.Event.FromString, run.events):
-                    if event.HasField("stream_sealed"):
-                        self._seals[event.stream_sealed.controller].append(event.stream_sealed)
+        revocations = [
+            (stream, write) for stream, write in stored if write.aspect == "stream_sealed"
+        ]
+        # Upstream authors come first, because their revocations can void the others.
+        revocations.sort(key=lambda each: fleet.by_name[each[0].origin.controller].number)
+        for stream, write in revocations:
+            if not (write.body().deferred_by or self.covers(stream, write.sequence)):
+                self._seals[write.body().controller].append(write.body())
 
     def last(self, stream: StreamId) -> int | None:
         """Returns the last valid event of a stream, or None if the stream does not end."""
@@ -101,8 +93,8 @@ class _Void:
 
 
 def _check_void(fleet: Fleet, states: dict[str, FederationState], void: _Void) -> None:
-    """I10: no void event has an effect anywhere."""
-    for name, state in states.items():
+    """I10: no void event has an effect at any member."""
+    for name, state in ((each.name, states[each.name]) for each in fleet.members):
         for stream, held in state.streams.items():
             last = void.last(stream)
             if last is not None and held.applied > last:
@@ -141,23 +133,26 @@ def _fail(invariant: str, message: str) -> None:
 
 def _check_level(fleet: Fleet, states: dict[str, FederationState]) -> None:
     """I15: all sessions are connected, everything has arrived, and nothing waits."""
-    for child in fleet.children:
-        if not child.is_linked:
+    for child in fleet.members[1:]:
+        if child.courier is not None:
+            if child.courier.error:
+                _fail("I15", child.courier.error)
+        elif not child.is_linked:
             _fail("I15", f"{child.name} has no session with its parent")
-    for controller in fleet.controllers:
+    for controller in fleet.members:
         for stream, held in states[controller.name].streams.items():
             limit = states[controller.name].limit(stream)
             due = held.received if limit is None else min(held.received, limit.last)
-            if held.applied != due and stream.domain not in SHARED_IDS:
-                if fleet.is_retired(stream.domain) or fleet.is_retired(controller.domain):
-                    continue  # What it waits for can be beyond a refused link.
+            if held.applied != due and not is_blocked_by_collision(states[controller.name], stream):
+                if states[controller.name].voided.streams.get(stream, 0) >= due:
+                    continue  # The events depend on a voided grant, and I16 requires their report.
                 forged = stream in fleet.history.forged
                 _fail(
                     "I11" if forged else "I15",
                     f"{controller.name} holds back {stream} at {held.applied} of {due}: "
                     f"{held.waiting_reason}",
                 )
-    for child in fleet.children:
+    for child in fleet.members[1:]:
         assert child.parent is not None
         below, above = states[child.name], states[fleet.controllers[child.parent].name]
         shared = shared_domains(fleet, child)
@@ -167,9 +162,9 @@ def _check_level(fleet: Fleet, states: dict[str, FederationState]) -> None:
             if stream.domain not in (beneath if audit else shared):
                 continue
             here, there = _counting(below, stream), _counting(above, stream)
-            # Audit events are only sent upwards. After a restore, a log does not get back those of other controllers.
-            is_above = audit and (here == 0 or fleet.history.figures.restores)
-            if here != there and not (is_above and here <= there):
+            # An ancestor's audit events are never sent downstream.
+            is_private = audit and fleet.by_name[stream.origin.controller].domain not in beneath
+            if here != (0 if is_private else there):
                 forged = stream in fleet.history.forged
                 _fail(
                     "I11" if forged else "I15",
@@ -186,7 +181,7 @@ def _counting(state: FederationState, stream: StreamId) -> int:
 
 def _check_authority(fleet: Fleet, states: dict[str, FederationState]) -> None:
     """I5: all controllers that know a domain know the same master-of-record."""
-    for child in fleet.children:
+    for child in fleet.members[1:]:
         assert child.parent is not None
         below, above = states[child.name], states[fleet.controllers[child.parent].name]
         for domain in sorted(shared_domains(fleet, child)):
@@ -224,18 +219,10 @@ def _check_convergence(fleet: Fleet, states: dict[str, FederationState]) -> None
                 "I1", f"{name} takes {state.confirmations.unconfirmed} for unseen by their masters"
             )
     views = {name: _view(state) for name, state in states.items()}
-    # Events that depend on a voided transfer wait everywhere except at their writer. In a retired domain they wait
-    # forever, because nobody can repeat the transfer.
-    frozen = {
-        stream.domain
-        for state in states.values()
-        for stream, held in state.streams.items()
-        if held.waiting_reason == "TERM_UNKNOWN" and stream.domain in state.authority.retired
-    }
-    for child in fleet.children:
+    for child in fleet.members[1:]:
         assert child.parent is not None
         parent = fleet.controllers[child.parent]
-        for domain in sorted(shared_domains(fleet, child) - frozen):
+        for domain in sorted(shared_domains(fleet, child)):
             below = views[child.name].get(domain, {})
             above = views[parent.name].get(domain, {})
             if below != above:
@@ -262,19 +249,24 @@ def _maximal(writes: Iterable[Write]) -> set[tuple[Origin, int]]:
     return {(w.origin, w.sequence) for w in listed if seen.get(w.origin, 0) < w.sequence}
 
 
-def _check_losses(fleet: Fleet, states: dict[str, FederationState], void: _Void) -> None:
+def _check_merge(fleet: Fleet, states: dict[str, FederationState], stored: Stored) -> None:
     """I2: a value that no other writer had seen still exists. Values that lost or were resolved are in a conflict
     record of the master-of-record.
     """
     root = states[fleet.root.name]
     pairs: defaultdict[Key, list[tuple[Dot, ...]]] = defaultdict(list)
-    for key, every in fleet.history.by_key.items():
-        writes = [write for write in every if not void.write(key, write.dot)]
-        expected = _maximal(writes)
+    applied: defaultdict[Key, list[Write]] = defaultdict(list)
+    for stream, write in stored:
+        if stream.lane is not Lane.AUDIT and write.sequence <= root.streams[stream].applied:
+            applied[Key(stream.domain, write.subject, write.aspect)].append(write)
+    fleet.history.figures.conflicts = 0
+    for key, writes in applied.items():
+        expected = {w.dot for w in writes} if key.aspect.grow_only else _maximal(writes)
         standing = {(s.origin, s.sequence) for s in root.siblings(key)}
         if standing != expected:
             _fail("I2", f"{key}: {sorted(standing)} stand, not {sorted(expected)}")
-        if not key.aspect.contested:
+        # A retired domain has no master-of-record.
+        if not key.aspect.contested or key.domain not in root.authority.records:
             continue
         rivals = conflicting_writes(key, root.siblings(key), root.rank)
         if rivals:
@@ -283,11 +275,11 @@ def _check_losses(fleet: Fleet, states: dict[str, FederationState], void: _Void)
     for key, groups in pairs.items():
         record = root.authority.records[key.domain]
         master = states[record.master_of_record]
-        request_of = {w.dot: (w.principal, w.request_id) for w in fleet.history.by_key[key]}
+        request_of = {w.dot: (w.principal, w.request_id) for w in applied[key]}
         recorded = [_values(listed, request_of) for listed in _recorded(master, key)]
         for group in groups:
-            if any(void.write(key, dot) for dot in group):
-                continue
+            if not request_of.keys() >= set(group):
+                continue  # One of the values is void or lost.
             fleet.history.figures.conflicts += 1
             if not any(_values(group, request_of) <= listed for listed in recorded):
                 _fail(
@@ -300,17 +292,18 @@ def _check_deletions(fleet: Fleet, root: FederationState) -> None:
     deleted = fleet.history.deleted
     for key, deletions in root.table.items():
         # Only the clients, which delete nodes, record what they had seen.
-        if key.domain in SHARED_IDS or not key.subject.startswith("nodes/"):
+        if key.domain not in root.authority.records or not all(
+            get_execution(w) in deleted for w in deletions
+        ):
             continue
         if key.aspect != "existence" or any(write.body().exists for write in deletions):
             continue
-        places = [
-            (StreamId(key.domain, w.origin, Lane.CONTROL), w.sequence, w.stamp) for w in deletions
-        ]
-        seen = [deleted[place] for place in places]
+        seen = fleet.history.add_superseded(
+            value for write in deletions for value in deleted[get_execution(write)]
+        )
         for aspect in VALUE_ASPECTS:
             for write in root.siblings(Key(*key[:2], aspect)):
-                if not any(covers(context, write.dot) for context in seen):
+                if identify(key.domain, write) not in seen:
                     _fail(
                         "I2", f"{write.dot} of {key.subject} is lost to a deletion, and no conflict"
                     )
@@ -326,35 +319,18 @@ def _recorded(state: FederationState, key: Key) -> list[list[Dot]]:
 
 def _values(dots: Iterable[Dot], request_of: Mapping[Dot, tuple[str, str]]) -> set[object]:
     """Returns the values of some writes. Writes of one request count as one value."""
-    return {request_of[dot] if request_of[dot][1] else dot for dot in dots}
+    return {request_of[dot] if dot in request_of and request_of[dot][1] else dot for dot in dots}
 
 
 def _check_durability(fleet: Fleet) -> None:
-    """I3: an acknowledged write is in the log of its controller, under its number."""
-    history = fleet.history
-    for request_id, teller, (stream, sequence) in history.acknowledged:
-        written = history.writes.get((stream, sequence))
-        log = fleet.by_name[stream.origin.controller].log
+    """I3: an acknowledged write is in the log of its controller, unless a restore has replaced that log."""
+    requests = {each.name: each.log.list_requests() for each in fleet.controllers}
+    for request_id, writer in fleet.history.acknowledged:
         if (
-            written is None
-            or written.request_id != request_id
-            or log.durable.get(stream, 0) < sequence
+            request_id not in requests[writer]
+            and (request_id, writer) not in fleet.history.destroyed
         ):
-            _fail("I3", f"{teller} acknowledged {request_id} as {stream} {sequence}: it is lost")
-
-
-def _forked_authorities(fleet: Fleet) -> frozenset[str]:
-    """Returns domains for which a controller began a term twice, because its log was restored. Neither follows the
-    other.
-    """
-    if not fleet.history.figures.restores:
-        return frozenset()
-    begun: defaultdict[tuple[str, int], set[int]] = defaultdict(set)
-    for key, writes in fleet.history.by_key.items():
-        if key.aspect == "authority":
-            for write in writes:
-                begun[key.domain, write.body().term].add(write.stamp)
-    return frozenset(domain for (domain, _), stamps in begun.items() if len(stamps) > 1)
+            _fail("I3", f"{request_id} was acknowledged, but {writer} has lost it")
 
 
 def _check_terms(fleet: Fleet, states: dict[str, FederationState]) -> None:
@@ -362,20 +338,25 @@ def _check_terms(fleet: Fleet, states: dict[str, FederationState]) -> None:
     conflict strategies that the writers knew decide.
     """
     root = states[fleet.root.name]
-    tenure_of, forked = fleet.history.tenure_of, _forked_authorities(fleet)
+    tenures, forked = fleet.history.tenures, fleet.history.reissued_terms
     for key, siblings in root.table.items():
         if len(siblings) < 2 or not key.aspect.contested or key.aspect == "authority":
             continue
-        if forked.intersection(root.authority.get_path(key.domain) or ()):
+        if key.domain not in root.authority.records or forked.intersection(
+            root.authority.get_path(key.domain) or ()
+        ):
             continue
         winner = root.winner(key)
         assert winner is not None
-        won = tenure_of(key, winner)
+        won = tenures.get(get_execution(winner))
+        ranked = [each for each in siblings if root.authority.is_term_known(key.domain, each.term)]
+        if ranked and winner not in ranked:
+            _fail("I6", f"{key}: {winner.dot} wins although its term is unknown")
         # After a restore, a log may begin a second version of a term. The tenure that is valid in the end
         # replaces the other.
         stands = tuple(root.authority.records[key.domain].since)
-        for sibling in siblings:
-            lost = tenure_of(key, sibling)
+        for sibling in ranked:
+            lost = tenures.get(get_execution(sibling))
             if (
                 won
                 and lost
@@ -431,7 +412,7 @@ def _check_clocks(fleet: Fleet, states: dict[str, FederationState]) -> None:
     for key, siblings in root.table.items():
         lane = key.aspect.lane
         for write in siblings if key.domain not in SHARED_IDS else ():
-            if root.effective_stamp(key, write) > now and not fleet.history.figures.restores:
+            if root.effective_stamp(key, write) > now:
                 _fail(
                     "I7",
                     f"{key} by {write.dot} counts as made {write.stamp >> 16} ms, in the future",
@@ -448,41 +429,39 @@ def _check_clocks(fleet: Fleet, states: dict[str, FederationState]) -> None:
                 )
 
 
-def _check_requests(fleet: Fleet, void: _Void) -> None:
-    """I9: if a request was executed twice, by controllers that did not know of each other, its writes are concurrent
-    values and not consecutive ones. Revoked writes do not count.
-    """
-    root_writes = fleet.history.writes
-    ways = fleet.history.ways
-    for request_id, places in fleet.history.executions.items():
-        for place in places:
-            write = root_writes[place]
-            *passed_on_by, _ = ways.get((*place, write.stamp), ("",))
-            for other in places:
-                made = (*other, root_writes[other].stamp)
-                executor = ways.get(made, ("",))[-1]
-                # The writer has become master-of-record since, so its write is not one under autonomy.
-                if executor in passed_on_by and not fleet.history.tenures[made].held:
-                    _fail("I9", f"{executor} executed {request_id} too, having passed it on")
-                dot = Dot(other[0].origin, other[1])
-                again = other != place and not void.covers(*other)
-                if again and dot in write.context and request_id == write.request_id:
-                    _fail("I9", f"{request_id} was executed again at {place}, having seen {other}")
+def _check_requests(fleet: Fleet) -> None:
+    """I9: a process that has forwarded a request does not also execute it under autonomy."""
+    history = fleet.history
+    for request_id, executions in history.executions.items():
+        ways = {each: history.ways[each] for each in sorted(executions) if each in history.ways}
+        forwarders = {process for way in ways.values() for process in way[:-1]}
+        for execution, (*_, executor) in ways.items():
+            if executor in forwarders and not history.tenures[execution].held:
+                _fail("I9", f"{executor} executed {request_id} too, having passed it on")
 
 
-def _check_audit(fleet: Fleet, states: dict[str, FederationState], void: _Void) -> None:
-    """I12: the root has an audit entry for every client's write, from the controller that executed it."""
-    root = states[fleet.root.name]
-    audited = {
-        (item.stream.origin.controller, item.write.body().request_id) for item in root.audits
+def _check_audit(fleet: Fleet, stored: Stored, void: _Void) -> None:
+    """I12: every request is audited. An entry that a member has reaches the root, unless it is void or reported."""
+    history, reports = fleet.history, list_reports(fleet)
+    for executions in history.executions.values():
+        for request_id, writer, _ in sorted(executions):
+            is_copy = all(each[1] != writer for each in executions & history.tenures.keys())
+            if (request_id, writer) not in history.audited and not is_copy:
+                _fail("I12", f"{request_id}, executed by {writer}, has no audit entry")
+    at_root = {
+        (write.origin.controller, write.stamp) for _, write in stored if write.aspect == "audit"
     }
-    for request_id, places in fleet.history.executions.items():
-        for stream, sequence in places:
-            audit = StreamId(stream.domain, stream.origin, Lane.AUDIT)
-            if void.covers(stream, sequence) or void.last(audit) is not None:
-                continue
-            if (stream.origin.controller, request_id) not in audited:
-                _fail("I12", f"{request_id}, executed as {stream} {sequence}, has no audit entry")
+    for member in fleet.members:
+        for stream, write in iter_writes(member.log.commits, Lane.AUDIT):
+            if not (
+                (stream.origin.controller, write.stamp) in at_root
+                or void.covers(stream, write.sequence)
+                or is_reported(reports, stream.domain, write)
+            ):
+                _fail(
+                    "I12",
+                    f"the root lacks the audit entry {stream} {write.sequence} of {member.name}",
+                )
 
 
 def _check_replay(fleet: Fleet, states: dict[str, FederationState]) -> None:

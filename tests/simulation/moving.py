@@ -48,12 +48,14 @@ CANCELLED = 0.15
 
 def choices(fleet: Fleet) -> list[tuple[Controller, Controller]]:
     """Returns the controllers that could move, each with a new parent."""
-    parents = set(fleet.parents[1:])
     return [
         (source, parent)
         for source in fleet.controllers[1:]
         for parent in fleet.controllers
-        if source.number not in parents and parent.number not in (source.number, source.parent)
+        if not any(
+            _state(each).authority.list_children(source.domain) for each in fleet.controllers
+        )
+        and parent.number not in (source.number, source.parent)
     ]
 
 

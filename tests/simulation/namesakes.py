@@ -54,13 +54,16 @@ class Namesakes:
         #: Controllers that have tried to create the node.
         self._creators: set[str] = set()
 
-    def plan(self, first_ms: int, last_ms: int) -> None:
-        """Plans the work of the operators at random controllers."""
-        world = self._world
-        steps = (self._declare, self._create_node, self._use, self._move_node, self._delete)
-        for step, most in zip(steps, (8, 5, 8, 5, 1), strict=True):
-            for _ in range(world.between(most // 2, most)):
-                world.after(world.between(first_ms, last_ms), self._submit, step)
+    def list_steps(self) -> list[tuple[Callable[[], None], int]]:
+        """Returns what the operators do at random controllers, each with its highest number of occurrences."""
+        steps = {
+            self._declare: 8,
+            self._create_node: 5,
+            self._use: 8,
+            self._move_node: 5,
+            self._delete: 1,
+        }
+        return [(partial(self._submit, step), most) for step, most in steps.items()]
 
     def _submit(self, step: Callable[[Controller, Proposal], None]) -> None:
         controller = self._world.chance.choice(self._fleet.controllers)
@@ -144,18 +147,17 @@ class Namesakes:
                 return
 
     def check(self) -> None:
-        """Raises `InvariantViolated`. A restore can make a controller forget the owner, and choose another."""
-        states = {c.name: c.leader.state for c in self._fleet.controllers if c.leader is not None}
+        """Raises `InvariantViolated`."""
+        states = {c.name: c.leader.state for c in self._fleet.members if c.leader is not None}
         figures = self._fleet.history.figures
         root = states[self._fleet.root.name]
         figures.clashes += sum(1 for _ in root.iter_subjects_in_all_domains("names"))
-        if figures.restores:
-            return
         for state in states.values():
             _check_meanings(state)
             self._check_own_node(state)
         for declared in self._declared:
-            self._check_reach(declared, states)
+            if declared.by.name in states:
+                self._check_reach(declared, states)
         _check_node_owner(root)
 
     def _check_reach(self, declared: Declared, states: Mapping[str, FederationState]) -> None:

@@ -33,6 +33,8 @@ class ObservedState(FederationState):
         self._removed: set[tuple[StreamId, int]] = set()
         self._granted: set[str] = set()
         self._terms: dict[str, int] = {}
+        #: The IDs of the requests whose writes have been applied.
+        self.executed: set[str] = set()
         #: By domain: the offset of the commit with which its first retirement took effect.
         self.retired_at: dict[str, int] = {}
 
@@ -99,6 +101,7 @@ class ObservedState(FederationState):
                 "I10",
                 f"{self.controller} applies {stream} {write.sequence}, which {stream.origin.controller} never wrote",
             )
+        self.executed.add(write.request_id)
         writer = stream.origin.controller
         if write.aspect in ("key_grant", "genesis", "authority"):
             self._grant(stream, write)
@@ -119,14 +122,21 @@ class ObservedState(FederationState):
         known = self._history.masters.setdefault(
             (stream.domain, tuple(record.since)), record.master_of_record
         )
-        if known != record.master_of_record and not self._history.figures.restores:
+        if known == record.master_of_record:
+            return
+        # A transfer that was lost or voided cannot reserve its term.
+        self._history.reissued_terms.add(stream.domain)
+        upstream = {stream.origin.controller, *self.authority.controllers_on_path(record.parent)}
+        if upstream.isdisjoint(self._history.forgetful):
             raise InvariantViolated(
                 "I5",
                 f"{stream.domain} has two masters since {tuple(record.since)}: {known} and {record.master_of_record}",
             )
 
     def _check_grounds(self, stream: StreamId, write: Write, writer: str) -> None:
-        if writer not in self._granted:
+        # An upstream controller can also vouch for events, by their chain hash.
+        is_certified = [key_id for _, key_id in self.streams[stream].keys[-1:]] == [""]
+        if writer not in self._granted and not is_certified:
             raise InvariantViolated(
                 "I4", f"{self.controller} applies {stream} {write.sequence} before its writer's key"
             )

@@ -6,12 +6,11 @@ pause.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from federation.errors import FederationError
-from federation.events.aspects import KEY_SUCCESSION
 from federation.events.clock import HybridClock
 from federation.events.identifiers import Identity, Origin
 from federation.rules.restrictions import KnownInvalidations
@@ -22,6 +21,7 @@ from federation.writes.forwarded_requests import ForwardedRequests
 from federation.writes.proposal import BuiltCommit, Proposal
 from federation.writes.repair import reappend
 from souverix.internal.v1 import event_pb2
+from tests.federation_fixture import read_on
 from tests.simulation import duties
 from tests.simulation.endpoint import Endpoint
 from tests.simulation.history import SHARED_IDS, Place
@@ -40,9 +40,7 @@ Answer = Callable[[Any, Exception | None], None]
 MAX_REPLAYS = 8
 
 #: Reasons for unapplied runs that forgeries and revocations cause.
-EXPECTED = frozenset(
-    {"STREAM_SEALED", "SEAL_INVALID", "KEY_SUPERSEDED", "KEY_UNKNOWN", "KEY_NOT_VALID"}
-)
+EXPECTED = frozenset({"STREAM_SEALED", "SEAL_INVALID", "KEY_UNKNOWN", "KEY_NOT_VALID"})
 
 #: Delay before the next write to a full log.
 RETRY_MS = 100
@@ -139,7 +137,10 @@ class Replica:
         """A new process starts and replays the log."""
         self.alive = True
         self.passed_on = ForwardedRequests()
-        self.state = self._fresh_state()
+        # After an invalidation, the product also rebuilds its state with the invalidations that it has found.
+        validity = self.state.validity
+        is_rebuild = validity.needs_rebuild and self.is_up_to_date
+        self.state = self._fresh_state(validity.invalidations_to_preload() if is_rebuild else None)
         self._catch_up()
         self._settle()
         self.world.trace(f"{self.name} is back at offset {self.state.next_offset}")
@@ -171,7 +172,6 @@ class Replica:
         self._catch_up()
         self._settle()
         self.clock = HybridClock(self.state.clock)
-        self._restate_rotations()
         self._reappend()
         self.is_leader = True
         self.world.trace(f"{self.name} is leader with token {self.token}")
@@ -221,8 +221,7 @@ class Replica:
         self._settle()
 
     def _catch_up(self) -> None:
-        for data in self.controller.log.data[self.state.next_offset :]:
-            commit = self.controller.parse(data)
+        for commit in self.controller.log.commits[self.state.next_offset :]:
             self.state.apply(commit.offset, commit)
 
     # Restored logs.
@@ -231,6 +230,10 @@ class Replica:
         """Returns the commits in the log."""
         standing = self.state.validity.truncations.filter_commit
         return [standing(commit) for commit in self.controller.log.commits[first : first + count]]
+
+    def search(self, query: Generator[Any, Any, Any], reply: int | None = None) -> Any:
+        """Serves the log reads of a query, until it ends or asks for something else."""
+        return read_on(query, lambda offset: self.commits(offset, 1)[0], reply)
 
     @property
     def is_up_to_date(self) -> bool:
@@ -244,28 +247,13 @@ class Replica:
         self.controller.incarnation = self.controller.choose_incarnation(incarnation)
         self._begin_anew()
 
-    def _restate_rotations(self) -> None:
-        """Restates the key rotations that a restore has lost, under a later incarnation than theirs."""
-        controller = self.controller
-        key, lost = controller.signer_for(self.state), []
-        if self.proposal().signing_blocked:
-            return
-        while rotation := controller.rotations.get(key.key_id):
-            key = next(each for each in controller.signers if each.key_id == rotation.key_id)
-            lost.append(key)
-            if self.identity.incarnation <= rotation.incarnation:
-                controller.incarnation = controller.choose_incarnation(rotation.incarnation)
-        if lost:
-            self.world.trace(f"{self.name} restates {len(lost)} rotations")
-            proposal = self.proposal()
-            proposal.restate_successions(lost)
-            self.commit_now(proposal)
-
     def _reappend(self) -> None:
         """Appends again what only this log had, before anything else is written."""
         controller = self.controller
         while due := self.state.reappend_queue.next_offsets(2):
             proposal = self.proposal()
+            if proposal.signing_blocked:
+                return
             reappend(proposal, [controller.log.commits[offset] for offset in due])
             self.commit_now(proposal)
 
@@ -330,17 +318,11 @@ class Replica:
     def proposal(self) -> Proposal:
         """Returns an empty proposal for the next commit."""
         controller = self.controller
-        signer = controller.signer_for(self.state)
-        if (
-            self.state.validity.restrictions.revoked_incarnation(controller.name)
-            and not controller.rotations
-        ):
-            controller.oldest_signer = controller.signers.index(signer)
         return Proposal(
             self.state,
             self.identity,
             self.clock,
-            signer,
+            controller.signer_for(self.state),
             controller.wall_ms(),
             self.parent_ms(),
         )
@@ -371,6 +353,7 @@ class Replica:
             return
         controller = self.controller
         if controller.log.is_full:
+            controller.fleet.history.faults.add("full-log")
             self.world.after(1, self._wake_for, life, self._no_room, (built,))
         elif controller.log.append(built.commit.fencing_token, built):
             self._note_commit(built, *known)
@@ -381,13 +364,8 @@ class Replica:
 
     def _note_commit(self, built: BuiltCommit, state: FederationState, origin: Origin) -> None:
         fleet = self.controller.fleet
-        fleet.history.note_commit(self.controller.name, built)
-        for run in built.prepared.values():
-            last = run.writes[-1]
-            if last is not None and last.aspect == KEY_SUCCESSION and last.origin == origin:
-                self.controller.rotations.setdefault(last.body().old_key_id, last.body())
-        if fleet.backups is not None:
-            fleet.backups.note_commit(state, origin, built)
+        fleet.history.note_commit(state, origin, built)
+        fleet.backups.check_repair(self.controller, built.commit.repair)
 
     def _refused(self, built: BuiltCommit) -> None:
         if self.in_flight is not None and self.in_flight[0] is built:

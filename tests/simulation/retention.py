@@ -15,8 +15,7 @@ from federation.storage.retention import (
 from souverix.internal.v1 import event_pb2
 from tests.simulation.fleet import Controller, Fleet
 
-#: Age from which events can go. Those of clients' requests stay until no client repeats the request any more.
-KEPT_MS = 50
+#: The events of clients' requests stay until no client repeats the request any more.
 REQUESTS_KEPT_MS = 2_500
 
 
@@ -26,14 +25,8 @@ class Retention:
     def __init__(self, fleet: Fleet) -> None:
         self._fleet = fleet
 
-    def plan(self, count: int, last_ms: int) -> None:
-        """Plans this many times, at random, up to `last_ms`."""
-        world = self._fleet.world
-        for _ in range(count):
-            world.after(world.between(500, last_ms), self.shorten_one)
-
-    def shorten_one(self) -> None:
-        """Shortens a part of the log of one controller."""
+    def shorten_one(self, retention_ms: int) -> None:
+        """Prunes a part of one controller's log."""
         world = self._fleet.world
         controller: Controller = world.chance.choice(self._fleet.controllers)
         leader, log = controller.leader, controller.log
@@ -42,12 +35,14 @@ class Retention:
         now_ms = controller.wall_ms()
 
         def is_old(stream: StreamId, event: event_pb2.Event, aspect: str, time_ms: int) -> bool:
-            kept_ms = REQUESTS_KEPT_MS if event.request_id else KEPT_MS
+            kept_ms = REQUESTS_KEPT_MS if event.request_id else retention_ms
             return time_ms < now_ms - kept_ms
 
         # A replica that is behind reads a part of the log that is too new to be shortened.
         newest = min(r.state.next_offset for r in controller.replicas if r.alive)
         first, end = sorted(world.between(0, newest) for _ in range(2))
+        if world.happens(0.5):
+            first, end = 0, newest
         self.shorten(controller, leader.state, first, end, is_old)
 
     def shorten(
@@ -69,4 +64,5 @@ class Retention:
             log.shorten(first, prune_commits(log.commits[first:end], superseded.events))
             removed = sum(map(len, superseded.events.values()))
             self._fleet.history.figures.removed += removed
+            self._fleet.history.faults.add("pruning")
             self._fleet.world.trace(f"{removed} old events leave the log of {controller.name}")

@@ -16,6 +16,7 @@ class LogCopy(NamedTuple):
 
     commits: tuple[event_pb2.Commit, ...]
     data: tuple[bytes, ...]
+    complete: tuple[event_pb2.Commit, ...]
 
 
 class SimulatedLog:
@@ -55,18 +56,32 @@ class SimulatedLog:
     def shorten(self, first: int, commits: list[event_pb2.Commit]) -> None:
         """Replaces the commits from the offset `first` on by commits that lack old events."""
         end = first + len(commits)
-        self.complete += self.commits[first:end]
+        self.complete += [
+            old
+            for old, new in zip(self.commits[first:end], commits, strict=True)
+            if old.runs != new.runs
+        ]
         self.commits[first:end] = commits
         self.data[first:end] = [commit.SerializeToString() for commit in commits]
 
     def copy(self) -> LogCopy:
         """Returns a copy, as a backup has it."""
-        return LogCopy(tuple(self.commits), tuple(self.data))
+        return LogCopy(tuple(self.commits), tuple(self.data), tuple(self.complete))
 
     def restore(self, copy: LogCopy) -> None:
         """Restores an earlier copy. The record of durable events is not changed."""
-        self.commits[:], self.data[:] = copy
+        self.commits[:], self.data[:], self.complete[:] = copy
         self.token += 1
+
+    def list_requests(self) -> set[str]:
+        """Returns the IDs of the requests whose writes by this controller are in the log."""
+        return {
+            event_pb2.Event.FromString(event).request_id
+            for commit in (*self.commits, *self.complete)
+            for run in commit.runs
+            if run.stream.controller == self.controller
+            for event in run.events
+        }
 
     def runs_added_by(
         self, commit: event_pb2.Commit

@@ -8,7 +8,6 @@ import pytest
 
 from federation.state.dropped_events import DroppedEvents
 from tests.simulation import invariants
-from tests.simulation.backups import Backups
 from tests.simulation.clients import Clients
 from tests.simulation.faults import Faults
 from tests.simulation.fleet import Controller, Fleet
@@ -24,7 +23,7 @@ def restore_twice(*, holds_its_write: bool = False) -> Fleet:
     """Restores a region and its zone, lets the zone write, and restores the zone to a later backup."""
     world = World(seed=1)
     fleet = Fleet(world, parents=(0, 0, 1))
-    backups = fleet.backups = Backups(fleet)
+    backups = fleet.backups
     clients, (_, region, zone) = Clients(fleet), fleet.controllers
 
     def wait() -> None:

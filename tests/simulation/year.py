@@ -22,7 +22,7 @@ from federation.rules.stream_index import StreamIndex
 from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2
 from tests.simulation import invariants
-from tests.simulation.backups import Backup, Backups
+from tests.simulation.backups import Backup
 from tests.simulation.clients import Clients
 from tests.simulation.faults import Faults
 from tests.simulation.fleet import Controller, Fleet
@@ -82,7 +82,7 @@ class Year:
         zone.replicas = [Replica(zone, number) for number in range(2)]
         fleet.contested = [zone]
         self._skews_ms = [self._world.between(-MAX_SKEW_MS, MAX_SKEW_MS) for _ in PARENTS]
-        self._backups = fleet.backups = Backups(fleet)
+        self._backups = fleet.backups
         self._clients = Clients(fleet)
         self._faults = Faults(fleet)
         self._retention = Retention(fleet)

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
 
 from controller.fleet import recovery
-from federation.events.aspects import KEY_GRANT, RETIREMENT, REVOCATION, STREAM_SEALED
+from federation.events.aspects import RETIREMENT, REVOCATION, STREAM_SEALED
+from federation.events.codec import Write
 from federation.events.identifiers import Key, StreamId
 from federation.state.retirement import retirement_key
 from federation.state.state import FederationState
@@ -16,17 +16,17 @@ from federation.sync import grants
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import (
     Position,
-    build_key_grant,
     build_revocation,
+    decide_revocation,
     last_valid_position,
     streams_in_subtree,
 )
 from souverix.v1 import authority_pb2, revocation_pb2
 from tests.federation_fixture import read_on
 from tests.simulation import duties
-from tests.simulation.backups import repeat_transfer
-from tests.simulation.disasters.fleet import DisasterFleet, leader_of
-from tests.simulation.fleet import Controller
+from tests.simulation.attention import confirm_membership, grant_key
+from tests.simulation.disasters.fleet import DisasterFleet
+from tests.simulation.fleet import Controller, leader_of
 
 PRINCIPAL = "user:administrator"
 
@@ -42,9 +42,17 @@ class Withdrawal:
 
     zone: Controller
     key: Key
-    body: Any
+    write: Write
     #: The peers that were in sync with the victim at a time when it knew this decision.
     witnesses: set[Controller] = field(default_factory=set)
+
+    #: Whether a restore since this decision may have lost it.
+    predates_restore: bool = False
+
+    def is_void(self, state: FederationState) -> bool:
+        """Returns whether the revocation of its author has voided this decision. I16 then requires a report."""
+        limit = state.limit(StreamId(self.key.domain, self.write.origin, self.key.aspect.lane))
+        return limit is not None and self.write.sequence > limit.last
 
     def is_effective(self, state: FederationState) -> bool:
         """Returns whether a state enforces this decision."""
@@ -52,7 +60,7 @@ class Withdrawal:
             return self.zone.domain in state.authority.retired
         if self.key.aspect == STREAM_SEALED:
             sealed = state.validity.restrictions.revoked_incarnation(self.zone.name)
-            return bool(sealed >= self.body.incarnation)
+            return bool(sealed >= self.write.body().incarnation)
         return bool(state.siblings(self.key))
 
     def is_undone(self, state: FederationState) -> bool:
@@ -98,13 +106,15 @@ class Administrator:
         self._submit(fleet.by_name[fleet.victim.first_master], decide)
 
     def confirm(self, restored: dict[StreamId, Position]) -> None:
-        """Confirms the victim's membership, and excludes every zone that is trusted again.
+        """Confirms the victim's membership if it is in recovery mode, and excludes every zone that is trusted again.
 
         `restored` has the stream positions of the backup, after which an excluded zone's writes may be voided.
         """
 
         def decide(proposal: Proposal) -> None:
             state = proposal.state
+            if not recovery.is_recovering(state, proposal.identity):
+                return
             undone = {each.zone for each in self.withdrawals if each.is_undone(state)}
             self.reviewed = set(state.authority.records)
             for zone in self._fleet.zones:
@@ -113,13 +123,9 @@ class Administrator:
                     if self._world.happens(0.5):
                         self._seal(proposal, zone, restored)
             self._world.trace("the membership is confirmed")
-            _confirm(proposal)
+            confirm_membership(proposal)
 
         self._submit(self._fleet.victim, decide)
-
-    def confirm_root(self) -> None:
-        """Confirms the membership of a root that was restored together with the victim."""
-        self._submit(self._fleet.root, _confirm)
 
     def admit(self, zone: Controller) -> None:
         """Admits a zone that the victim does not know, unless it was revoked or has no grant to present."""
@@ -140,36 +146,20 @@ class Administrator:
         self._figures.admissions += 1
         self._submit(victim, partial(grants.admit, grant=grant))
 
-    def reinstall(self, zone: Controller) -> None:
-        """Grants a new key to a zone whose key is revoked."""
-        state = leader_of(self._fleet.victim).state
-        key_id = zone.signer_for(leader_of(zone).state).key_id
-        if state.keys.is_revoked(zone.name, zone.domain, key_id, state.authority):
-            self._submit(self._fleet.victim, partial(self._grant_key, zone=zone))
-
-    def repeat_lost_transfer(self) -> bool:
-        """Repeats a lost or voided transfer that a stream waits for. Returns False if there is none.
-
-        This is the documented remedy for `TERM_UNKNOWN` (docs/operate/troubleshooting.md).
-        """
-        fleet = self._fleet
-        records = leader_of(fleet.root).state.authority.records
-        for each in fleet.controllers:
-            for domain in _unknown_terms(leader_of(each).state) if each.domain in records else ():
-                master = fleet.by_name[records[records[domain].parent].master_of_record]
-                self._submit(master, partial(repeat_transfer, domain=domain))
-                return True
-        return False
-
     def _retire(self, proposal: Proposal, zone: Controller) -> None:
         self._fleet.stolen.add(zone)
         retirement = authority_pb2.Retirement(domain=zone.domain, reason=reason_for(zone))
         proposal.write(*retirement_key(zone.domain), retirement, principal=PRINCIPAL)
 
     def _revoke_controller(self, proposal: Proposal, zone: Controller) -> None:
-        self._seal(proposal, zone, positions_of(proposal.state))
+        state, subject = proposal.state, f"controllers/{zone.name}"
+        is_recovering = recovery.is_recovering(state, proposal.identity)
+        revocation = decide_revocation(
+            state, zone.name, zone.domain, reason_for(zone), is_recovering=is_recovering
+        )
+        proposal.write(zone.domain, subject, STREAM_SEALED, revocation, principal=PRINCIPAL)
         if self._world.happens(0.5):
-            self._grant_key(proposal, zone, is_replacement=True)
+            grant_key(proposal, zone, is_replacement=True)
 
     def _revoke_certificate(self, proposal: Proposal, zone: Controller) -> None:
         subject = f"revocations/serial-{self._world.events:x}"
@@ -183,20 +173,6 @@ class Administrator:
         subject = f"controllers/{zone.name}"
         proposal.write(zone.domain, subject, STREAM_SEALED, seal, principal=PRINCIPAL)
 
-    def _grant_key(
-        self, proposal: Proposal, zone: Controller, is_replacement: bool = False
-    ) -> None:
-        public_key, subject = zone.next_signer().public_key, f"controllers/{zone.name}"
-        grant = build_key_grant(
-            proposal.state,
-            zone.name,
-            zone.domain,
-            public_key,
-            proposal.wall_ms,
-            is_replacement=is_replacement,
-        )
-        proposal.write(zone.domain, subject, KEY_GRANT, grant, principal=PRINCIPAL)
-
     def _submit(self, at: Controller, draft: Callable[[Proposal], None]) -> None:
         """Submits a command, and remembers its withdrawals of trust once it is acknowledged."""
 
@@ -204,7 +180,9 @@ class Administrator:
             mark = proposal.mark()
             draft(proposal)
             return [
-                Withdrawal(self._fleet.controller_of_domain[key.domain], key, key.require(proposal))
+                Withdrawal(
+                    self._fleet.controller_of_domain[key.domain], key, proposal.siblings(key)[-1]
+                )
                 for key in proposal.replaced_since(mark)
                 if key.aspect in (RETIREMENT, STREAM_SEALED, REVOCATION)
             ]
@@ -223,18 +201,3 @@ class Administrator:
 def positions_of(state: FederationState) -> dict[StreamId, Position]:
     """Returns how far each stream is valid in a state."""
     return {stream: last_valid_position(held) for stream, held in state.streams.items()}
-
-
-def _unknown_terms(state: FederationState) -> Iterator[str]:
-    """Yields the domains of which a waiting event has seen a later term than the state knows."""
-    tree = state.authority
-    for stream, held in state.streams.items():
-        if held.waiting_reason == "TERM_UNKNOWN" and stream.domain in tree.records:
-            seen = max(write.term for write in held.waiting[0].writes if write)
-            for domain, term in zip(tree.get_path(stream.domain) or (), seen, strict=True):
-                if term > tree.highest_terms[domain]:
-                    yield domain
-
-
-def _confirm(proposal: Proposal) -> None:
-    recovery.confirm(partial(proposal.write, principal=PRINCIPAL), proposal, replace_key=True)

@@ -8,7 +8,7 @@ I31: a controller that is in sync with any witness of a decision enforces that d
 administrator, and has no link with a retired zone. A witness is a peer that was in sync after the decision.
 
 I32: recovery ends. A region needs no administrator if its parent is healthy. In the end, no controller is in recovery
-mode, and exactly the zones that were not stolen are members.
+mode, every zone that was not stolen is a member, and no zone is a member that was retired since the restore.
 
 I33: no zone's log reveals a decision about a sibling.
 """
@@ -18,8 +18,9 @@ from __future__ import annotations
 from federation.events.aspects import RETIREMENT
 from federation.state.state import FederationState
 from tests.simulation.disasters.administrator import Administrator, Withdrawal, reason_for
-from tests.simulation.disasters.fleet import DisasterFleet, Leader, leader_of
-from tests.simulation.fleet import Controller
+from tests.simulation.disasters.fleet import DisasterFleet
+from tests.simulation.fleet import Controller, leader_of
+from tests.simulation.recovery import Leader
 from tests.simulation.world import InvariantViolated
 
 
@@ -37,11 +38,16 @@ class Checks:
         victim, restored = self._fleet.victim, self.restored_incarnation
         if restored is None or victim.origin(state).incarnation <= restored:
             return
-        for each in self._administrator.withdrawals:
+        for each in self._list_valid(state):
             if each.is_undone(state) and leader.extends_trust and not self._believes_parent(each):
                 raise InvariantViolated(
                     "I30", f"{victim.name} trusts {each.zone.name} despite its {each.key.aspect}"
                 )
+
+    def _list_valid(self, state: FederationState) -> list[Withdrawal]:
+        withdrawals = self._administrator.withdrawals
+        withdrawals[:] = [each for each in withdrawals if not each.is_void(state)]
+        return withdrawals
 
     def _believes_parent(self, withdrawal: Withdrawal) -> bool:
         fleet, reviewed = self._fleet, self._administrator.reviewed
@@ -55,23 +61,29 @@ class Checks:
         """Checks I31 and the first half of I32, and records the peers that are witnesses from now on."""
         fleet, victim = self._fleet, self._fleet.victim
         state, in_sync = leader_of(victim).state, set(filter(self._is_in_sync, fleet.peers))
-        for each in self._administrator.withdrawals:
+        for each in self._list_valid(state):
             # A revocation waits until its domain is admitted. Nothing of that domain is accepted meanwhile.
             is_due = each.key.aspect == RETIREMENT or each.zone.domain in state.authority.records
             if each.is_effective(state):
                 each.witnesses |= in_sync
-            elif is_due and each.witnesses & in_sync:
+            elif (
+                is_due
+                and each.witnesses & in_sync
+                and not leader_of(victim).proposal().signing_blocked
+            ):
                 raise InvariantViolated("I31", f"{victim.name} has not recovered {each.key}")
             if each.zone.domain in state.authority.retired and each.zone.is_linked:
                 raise InvariantViolated("I31", f"{each.zone.name} is retired, and still linked")
         has_healthy_parent = fleet.root in in_sync and not self._is_recovering(fleet.root)
-        if has_healthy_parent and self._is_recovering(victim):
+        can_write = not leader_of(victim).proposal().signing_blocked
+        if has_healthy_parent and can_write and self._is_recovering(victim):
             raise InvariantViolated("I32", f"{victim.name} does not catch up with its parent")
 
     def _is_in_sync(self, peer: Controller) -> bool:
         fleet, state = self._fleet, leader_of(self._fleet.victim).state
         # The bundles of a revoked zone are rejected, so it cannot return anything.
-        is_mute = fleet.is_air_gapped and state.validity.restrictions.revoked_incarnation(peer.name)
+        courier = (fleet.victim if peer is fleet.root else peer).courier
+        is_mute = courier is not None and courier.error
         return peer not in fleet.offline and peer.domain in state.authority.records and not is_mute
 
     def _is_recovering(self, controller: Controller) -> bool:
@@ -80,13 +92,15 @@ class Checks:
     def check_recovered(self) -> None:
         """Checks the second half of I32, and I33."""
         fleet = self._fleet
-        for controller in filter(self._is_recovering, fleet.controllers):
+        for controller in filter(self._is_recovering, fleet.members):
             raise InvariantViolated("I32", f"{controller.name} is still in recovery mode")
-        members = leader_of(fleet.victim).state.authority.records
+        state = leader_of(fleet.victim).state
+        for each in self._list_valid(state):
+            if each.is_undone(state) and not each.predates_restore:
+                raise InvariantViolated("I32", f"{each.zone.name} is stolen, but a member")
         for zone in fleet.zones:
-            if (is_stolen := zone in fleet.stolen) == (zone.domain in members):
-                problem = "stolen, but a member" if is_stolen else "locked out"
-                raise InvariantViolated("I32", f"{zone.name} is {problem}")
+            if zone not in fleet.stolen and zone.domain not in state.authority.records:
+                raise InvariantViolated("I32", f"{zone.name} is locked out")
             log = b"".join(zone.log.data)
             for sibling in fleet.zones:
                 if sibling is not zone and reason_for(sibling).encode() in log:

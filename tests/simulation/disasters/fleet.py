@@ -1,67 +1,16 @@
-"""A fleet whose parents authenticate their children, keep second copies, and enter recovery mode."""
+"""A fleet whose parents authenticate their children."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
-from controller.fleet import recovery
-from controller.pki.membership_cipher import MembershipCipher
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
-from federation.writes.membership_copies import MembershipCopies
-from federation.writes.proposal import Proposal
-from tests.simulation.disasters.bundles import exchange
-from tests.simulation.fleet import TICK_MS, Controller, Fleet
+from tests.simulation.fleet import TICK_MS, Controller, Fleet, leader_of
+from tests.simulation.recovery import Leader
 from tests.simulation.replica import Replica
 from tests.simulation.run import REST_ROUNDS
 from tests.simulation.world import InvariantViolated, World
-
-#: Share of fleets in which bundles are the only link.
-AIR_GAPPED = 0.35
-
-
-class Leader:
-    """The recovery reconcilers of one leadership."""
-
-    def __init__(self, replica: Replica) -> None:
-        controller = replica.controller
-        cipher = MembershipCipher(
-            lambda: [controller.signer_for(replica.state), *controller.signers]
-        )
-        self.copies = MembershipCopies(replica.state, controller.domain, cipher)
-        self._replica = replica
-        self._is_writing = False
-
-    @property
-    def is_recovering(self) -> bool:
-        """Whether the controller is in recovery mode."""
-        return recovery.is_recovering(self._replica.state, self._replica.identity)
-
-    @property
-    def extends_trust(self) -> bool:
-        """Whether the controller would wrap keys for its members now."""
-        return not (self.is_recovering or self.copies.has_work())
-
-    def reconcile(self) -> None:
-        """Submits the next write that is due."""
-        replica = self._replica
-        is_due = self.copies.has_work() or recovery.has_due_records(replica.state, replica.identity)
-        if is_due and not self._is_writing:
-            self._is_writing = True
-            replica.submit(self._write, self._written)
-
-    def _write(self, proposal: Proposal) -> None:
-        if self.copies.has_work():
-            figures = self._replica.controller.fleet.history.figures
-            figures.reinstated += len(self.copies.write_pending(proposal))
-        else:
-            recovery.write_due_records(proposal)
-
-    def _written(self, value: Any, error: Exception | None) -> None:
-        self._is_writing = False
-        if error is None:
-            self._replica.later(0, self.reconcile)
 
 
 class DisasterFleet(Fleet):
@@ -77,36 +26,31 @@ class DisasterFleet(Fleet):
         self.zones = [each for each in self.controllers if each.parent == victim]
         #: The controllers that have a link with the victim.
         self.peers = self.controllers[:victim] + self.zones
-        self.is_air_gapped = world.happens(AIR_GAPPED)
         #: The peers that cannot reach the victim.
         self.offline: set[Controller] = set()
         #: The zones that the administrator has given up.
         self.stolen: set[Controller] = set()
         #: Called whenever the state of the victim's leader has changed.
         self.observe: Callable[[FederationState, Leader], None] = lambda *_: None
-        self.leaders: dict[Replica, Leader] = {}
 
     def reconcile(self, replica: Replica, applied: AppliedCommit | None) -> None:
         """See `Fleet.reconcile`."""
-        if applied is None:
-            self.leaders[replica] = Leader(replica)
-        else:
-            self.leaders[replica].copies.on_commit(applied)
-        self.leaders[replica].reconcile()
+        super().reconcile(replica, applied)
         if replica is self.victim.leader:
             self.observe(replica.state, self.leaders[replica])
 
-    def may_dial(self, child: Controller) -> bool:
+    def may_connect(self, child: Controller) -> bool:
         """A parent cannot authenticate a child that it does not know. The session itself rejects a retired one."""
         return (
-            not self.is_air_gapped
-            and self._is_online(child)
+            self._is_online(child)
             and self._parent_state(child).authority.get_record(child.domain) is not None
         )
 
     def is_retired(self, domain: str) -> bool:
         """Also true for a stolen zone that the victim has forgotten."""
-        return self.controller_of_domain[domain] in self.stolen or super().is_retired(domain)
+        is_stolen = self.controller_of_domain.get(domain) in self.stolen
+        members = leader_of(self.victim).state.authority.records
+        return (is_stolen and domain not in members) or super().is_retired(domain)
 
     def disconnect(self, peer: Controller) -> None:
         """Partitions a peer from the victim."""
@@ -119,14 +63,6 @@ class DisasterFleet(Fleet):
         self.offline.discard(peer)
         peer.is_dismissed = False
         peer.dial_soon()
-
-    def tick(self) -> None:
-        """Also carries a bundle in each direction of every usable link of an air-gapped fleet."""
-        super().tick()
-        for child in self.controllers[1:] if self.is_air_gapped else ():
-            below, above = child.leader, self._parent(child).leader
-            if below and above and not (below.paused or above.paused) and self._is_usable(child):
-                exchange(above, below)
 
     def settle(self) -> None:
         """Runs until everything that can be exchanged has been exchanged. Raises `InvariantViolated`."""
@@ -145,11 +81,7 @@ class DisasterFleet(Fleet):
     def _is_quiet(self) -> bool:
         if any(each.leader is None or each.leader.is_busy for each in self.controllers):
             return False
-        return self.is_air_gapped or all(
-            child.is_linked and all(end.session.is_in_sync for end in child.level_ends())
-            for child in self.controllers[1:]
-            if self._is_usable(child)
-        )
+        return all(child.is_in_sync for child in self.controllers[1:] if self._is_usable(child))
 
     def _is_online(self, child: Controller) -> bool:
         return (self.root if child is self.victim else child) not in self.offline
@@ -163,9 +95,3 @@ class DisasterFleet(Fleet):
 
     def _parent_state(self, child: Controller) -> FederationState:
         return leader_of(self._parent(child)).state
-
-
-def leader_of(controller: Controller) -> Replica:
-    """Returns the leader of a controller that must have one."""
-    assert controller.leader is not None
-    return controller.leader

@@ -13,9 +13,8 @@ from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.revisions.holds import is_manual
 from controller.fleet.revisions.marks import RolloutId, read_local_marks
 from federation.state.name_collisions import is_hidden_by_collision
-from souverix.internal.v1 import event_pb2
 from souverix.v1 import authority_pb2, rollout_pb2
-from tests.simulation.disasters.bundles import export_bundle, import_bundle
+from tests.simulation.bundles import Bundle, export_missing, import_bundle
 from tests.simulation.rollouts.checks import require
 from tests.simulation.rollouts.harness import Rollouts
 from tests.simulation.rollouts.model import CANARY, CRASHES, FALLS_BACK, ROOT, Policy
@@ -36,7 +35,7 @@ LOCAL_ACTIONS = ("pause", "abort", "resume", "retry")
 class _Bundle(NamedTuple):
     sender: str
     receiver: str
-    runs: Sequence[event_pb2.Run]
+    content: Bundle
 
 
 class AirGaps:
@@ -145,12 +144,11 @@ class AirGaps:
     def _export(self, sender: str, receiver: str) -> _Bundle:
         self._world.trace(f"{sender} exports a bundle for {receiver}")
         replica = self._rollouts.replica
-        return _Bundle(sender, receiver, export_bundle(replica(sender), replica(receiver)))
+        return _Bundle(sender, receiver, export_missing(replica(sender), replica(receiver)))
 
     def _import(self, bundle: _Bundle) -> None:
         self._world.trace(f"{bundle.receiver} imports a bundle of {bundle.sender}")
-        replica = self._rollouts.replica
-        import_bundle(replica(bundle.sender), replica(bundle.receiver), bundle.runs)
+        import_bundle(self._rollouts.replica(bundle.receiver), bundle.content)
 
     def _deliver_downstream(self, wait: Callable[[], None]) -> None:
         for site in self._sites:

@@ -12,7 +12,7 @@ from controller.fleet.twin.drift import NodeDrift
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from souverix.v1 import policy_pb2
-from tests.simulation.disasters.bundles import exchange
+from tests.simulation.bundles import export_missing, import_bundle
 from tests.simulation.fleet import TICK_MS, Fleet
 from tests.simulation.replica import Replica
 from tests.simulation.rollouts.budgets import Budgets
@@ -167,7 +167,9 @@ class Rollouts:
         for domain in sorted(self.partitioned):
             self._world.trace(f"{domain} exchanges bundles")
             child = self.replica(domain)
-            exchange(self.replica(child.controller.parent_domain), child)
+            parent = self.replica(child.controller.parent_domain)
+            import_bundle(child, export_missing(parent, child))
+            import_bundle(parent, export_missing(child, parent))
 
     # Time.
 

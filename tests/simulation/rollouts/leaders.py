@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from controller.features.rollouts.engine import Engine, RolloutDecision, affects_assignments
 from controller.fleet.assignment.assigned import Assignments
 from controller.fleet.assignment.desired_state import DesiredStates
+from controller.fleet.assignment.membership import repeat_lost_arrival
 from controller.fleet.assignment.permits import Changes as GroupChanges
 from controller.fleet.assignment.permits import PermitDrafter, find_recheck_ms, is_permit_outdated
 from controller.fleet.assignment.record import open_steps, read_assignment, write_assignment
@@ -42,6 +43,7 @@ from federation.state.applied import AppliedCommit
 from federation.writes.placement import (
     copy_late_writes,
     find_late_writes,
+    find_lost_arrival,
     find_partial_moves,
     finish_partial_moves,
 )
@@ -240,6 +242,8 @@ class Leader:
                 self._replica.submit(
                     partial(finish_partial_moves, subject=subject), lambda *_: None
                 )
+            elif find_lost_arrival(state, subject):
+                self._replica.submit(partial(repeat_lost_arrival, subject=subject), lambda *_: None)
             elif find_late_writes(state, self._me, subject):
                 self._replica.submit(partial(copy_late_writes, subject=subject), lambda *_: None)
 

@@ -119,14 +119,18 @@ class RandomHistory:
         for _ in range(world.between(2, 6)):
             world.after(world.between(1200, last_ms), self._act)
 
-    def finish(self) -> None:
-        """Continues the history after the faults have ended."""
+    def check_after_faults(self) -> None:
+        """Lets the rollouts settle after the faults have ended, and checks the result."""
         if self._has_groups:
             # The checks at rest do not model a node that waits for a partner which never recovers.
             self._users.set_group_label("")
-        self._reconnect_lost_nodes()
         self._rollouts.outlast_restrictions()
         AtRest(self._rollouts).check()
+
+    def finish(self) -> None:
+        """Continues the history after the faults have ended."""
+        self._reconnect_lost_nodes()
+        self.check_after_faults()
         if self._users.jobs:
             self._move_during_job()
         self._work_during_partitions()

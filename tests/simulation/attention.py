@@ -1,0 +1,137 @@
+"""An operator who does only what an attention item asks for. The simulation makes no other repair."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+
+from controller.features.attention.probes.streams import STREAM_WAITING, check_streams
+from controller.features.peers.unapplied_batches import find_unapplied_batches
+from controller.fleet import recovery
+from controller.fleet.attention.rules import AttentionLimits
+from federation.events.aspects import KEY_GRANT, RUN_DECISION
+from federation.events.codec import stream_from_message
+from federation.state.moves import PAUSE_REASONS
+from federation.writes.proposal import Proposal
+from federation.writes.stream_revocation import build_key_grant
+from federation.writes.transfers import authority_key, plan_transfer
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import controller_pb2
+from tests.simulation.fleet import Controller, Fleet, leader_of
+from tests.simulation.replica import Decide
+from tests.simulation.world import InvariantViolated
+
+PRINCIPAL = "user:operator"
+
+#: Number of actions after which no attention item may ask for another one.
+MAX_ACTIONS = 30
+
+#: A time at which the grace period of every attention item has passed.
+LATER_MS = 1 << 50
+
+#: What an item asks for, the controller that executes it, and the command.
+Action = tuple[str, Controller, Decide]
+
+
+def follow_attention_items(fleet: Fleet, settle: Callable[[], None]) -> None:
+    """Settles the fleet, and takes the next steps of its attention items. Raises `InvariantViolated`."""
+    for _ in range(MAX_ACTIONS):
+        settle()
+        action = next(_iter_actions(fleet), None)
+        if action is None:
+            return
+        description, executor, command = action
+        fleet.world.trace(f"an operator {description} at {executor.name}")
+        fleet.history.figures.operator_actions += 1
+        leader_of(executor).submit(command, lambda *_: None)
+    raise InvariantViolated("I15", f"an operator {description} again and again")
+
+
+def _iter_actions(fleet: Fleet) -> Iterator[Action]:
+    """Yields the requested actions, upstream first."""
+    # The item of any other controller in recovery mode says that it ends the mode by catching up with its parent.
+    if fleet.leaders[leader_of(fleet.root)].is_recovering:
+        yield "confirms the membership", fleet.root, confirm_membership
+    for each in fleet.members:
+        reason = leader_of(each).proposal().signing_blocked
+        if reason and reason not in PAUSE_REASONS:
+            command = partial(grant_key, child=each)
+            yield from _ask_parent(each, each.domain, f"grants {each.name} a key", command)
+    for each in fleet.members:
+        state = leader_of(each).state
+        for item in check_streams(state, each.domain, AttentionLimits(), LATER_MS):
+            match item.next_step.split():
+                case [_, _, "transfer-authority", domain, "--to", master, *_]:
+                    command = partial(_repeat_transfer, domain=domain, master=master)
+                    yield from _ask_parent(each, domain, f"repeats a transfer of {domain}", command)
+                case [_, _, "unapplied-batches", _, domain] if item.kind is STREAM_WAITING:
+                    yield from _accept_batches(each, domain)
+
+
+def _accept_batches(at: Controller, domain: str) -> Iterator[Action]:
+    """Accepts the events whose key grant was lost or voided."""
+    for batch in find_unapplied_batches(leader_of(at).state):
+        stream = batch.stream
+        progress = leader_of(at).state.streams.get(stream_from_message(stream))
+        if (
+            stream.domain != domain
+            or progress is None
+            or progress.waiting_reason not in ("KEY_UNKNOWN", "KEY_NOT_VALID")
+        ):
+            continue
+        if batch.chain_hash not in (run.seal.chain_hash.hex() for run in progress.waiting):
+            continue
+        decision = facts_pb2.UnappliedBatchDecision(
+            controller=stream.controller,
+            domain=domain,
+            incarnation=stream.incarnation,
+            lane=stream.lane,
+            first_sequence=batch.first_sequence,
+            last_sequence=batch.last_sequence,
+            chain_hash=bytes.fromhex(batch.chain_hash),
+            decision=controller_pb2.BATCH_DECISION_ACCEPT,
+        )
+        command = partial(
+            Proposal.write,
+            domain=domain,
+            subject=batch.name.replace("unapplied/", "runs/", 1),
+            aspect=RUN_DECISION,
+            body=decision,
+            principal=PRINCIPAL,
+        )
+        writer = at.fleet.by_name[stream.controller]
+        yield from _ask_parent(at, writer.domain, f"accepts {batch.name}", command)
+
+
+def _ask_parent(at: Controller, domain: str, description: str, command: Decide) -> Iterator[Action]:
+    """Yields an action for the master-of-record of the parent of `domain`, as `at` knows it."""
+    records = leader_of(at).state.authority.records
+    if domain in records and (parent := records.get(records[domain].parent)) is not None:
+        yield description, at.fleet.by_name[parent.master_of_record], command
+
+
+def confirm_membership(proposal: Proposal) -> None:
+    """Ends recovery mode."""
+    recovery.confirm(partial(proposal.write, principal=PRINCIPAL), proposal, replace_key=True)
+
+
+def grant_key(proposal: Proposal, child: Controller, *, is_replacement: bool = False) -> None:
+    """Grants a controller a new key. Set `is_replacement` if the same commit revokes the controller."""
+    public_key = child.next_signer().public_key
+    grant = build_key_grant(
+        proposal.state,
+        child.name,
+        child.domain,
+        public_key,
+        proposal.wall_ms,
+        is_replacement=is_replacement,
+    )
+    proposal.write(child.domain, f"controllers/{child.name}", KEY_GRANT, grant, principal=PRINCIPAL)
+
+
+def _repeat_transfer(proposal: Proposal, domain: str, master: str) -> None:
+    state = proposal.state
+    record = plan_transfer(
+        state, state.controller, domain, master, force=True, reason="it was lost"
+    )
+    proposal.write(*authority_key(domain), record, principal=PRINCIPAL)

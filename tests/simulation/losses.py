@@ -1,0 +1,83 @@
+"""Invariant I16: a write that reached a surviving controller is in effect, superseded, or named in a report.
+
+A restore reuses sequence numbers, so a write is identified by its request ID. A write without one, such as a node
+report, is identified by its writer and timestamp, and a report may count it instead of naming it. A write is superseded
+only if the writer of a current value had really seen it, whatever the causal contexts claim.
+
+Each member of the fleet answers for every write that its log has ever stored. I1 extends the result to its peers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import chain
+
+from federation.events.codec import EventDecoder, Write, stream_from_message
+from federation.events.identifiers import Lane, StreamId
+from souverix.internal.v1 import event_pb2, facts_pb2
+from tests.simulation.fleet import Fleet, leader_of
+from tests.simulation.history import WriteId, identify
+from tests.simulation.world import InvariantViolated
+
+
+def iter_writes(
+    commits: Iterable[event_pb2.Commit], lane: Lane | None = None
+) -> Iterator[tuple[StreamId, Write]]:
+    """Yields the events in the runs of some commits, optionally only those of one lane."""
+    decoder = EventDecoder()
+    for commit in commits:
+        for run in commit.runs:
+            if lane is not None and run.stream.lane != int(lane):
+                continue
+            stream = stream_from_message(run.stream)
+            for write in filter(None, decoder.decode_run(stream, run, run.events[:])):
+                yield stream, write
+
+
+def check_losses(fleet: Fleet) -> None:
+    """Raises `InvariantViolated` if a write was lost silently."""
+    reports = list_reports(fleet)
+    reported: set[WriteId] = set()
+    for member in fleet.members:
+        state, log = leader_of(member).state, member.log
+        current = (
+            identify(key.domain, write) for key, values in state.table.items() for write in values
+        )
+        accounted = fleet.history.add_superseded(current)
+        repairs = (commit for commit in log.commits if commit.repair.adopted)
+        commits = chain(
+            log.commits, log.complete, map(state.validity.truncations.filter_commit, repairs)
+        )
+        for stream, write in iter_writes(commits):
+            if stream.lane is Lane.AUDIT or write.aspect == "dropped_events":
+                continue  # I12 covers audit entries. A lost report is written again.
+            if (name := identify(stream.domain, write)) in accounted:
+                continue
+            if not is_reported(reports, stream.domain, write):
+                raise InvariantViolated(
+                    "I16",
+                    f"{member.name} has lost {write.aspect} {name} ({stream} {write.sequence}), and nobody was told",
+                )
+            reported.add(name)
+    fleet.history.figures.dropped = len(reported)
+
+
+def list_reports(fleet: Fleet) -> list[facts_pb2.DroppedEvents]:
+    """Returns the reports of dropped and voided events that the members show."""
+    return [
+        key.require(state)
+        for state in (leader_of(member).state for member in fleet.members)
+        for key, _ in state.table.items()
+        if key.aspect == "dropped_events"
+    ]
+
+
+def is_reported(reports: Iterable[facts_pb2.DroppedEvents], domain: str, write: Write) -> bool:
+    """Returns whether a report names a write, or counts a write that has no request ID."""
+    name = (write.subject, write.aspect, write.request_id or write.stamp)
+    return any(
+        (not write.request_id and report.count > len(report.events))
+        or any(name == (e.subject, e.aspect, e.request_id or e.stamp) for e in report.events)
+        for report in reports
+        if report.domain == domain
+    )
