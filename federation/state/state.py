@@ -62,7 +62,7 @@ from federation.state.applied import AuditItem as AuditItem
 from federation.state.confirmations import Confirmations
 from federation.state.conflicts import ConflictLedger
 from federation.state.deletions import find_lost_values
-from federation.state.digests import RANKING_ASPECTS, StateDigests
+from federation.state.digests import RANKING_ASPECTS, Section, StateDigests
 from federation.state.dropped_events import DroppedEvents
 from federation.state.fast_path import merge_fast_path
 from federation.state.requests import IdempotencyCache
@@ -577,6 +577,11 @@ class FederationState:
         for open_key in self.conflicts.open_keys:
             if self.authority.is_within(open_key.domain, record.domain):
                 applied_commit.keys.append(open_key)
+        # A term can also change the winner of concurrent values that do not count as a conflict.
+        for domain in self.authority.list_subtree(record.domain):
+            for lane in Lane:
+                if sums := self.digests.sections.get(Section(domain, lane)):
+                    applied_commit.keys += sorted(sums.winners)
 
     def _recheck_winners(self, capped_stream: StreamId, applied_commit: AppliedCommit) -> None:
         """Re-evaluates conflicts after a new timestamp cap, which can change winners, including authority records."""

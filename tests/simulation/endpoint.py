@@ -298,12 +298,16 @@ class Endpoint:
         self.replica.submit(receive, answer)
 
     def _may_be_refused(self, stream: StreamId, run: event_pb2.Run) -> bool:
-        """Returns whether a run may be refused: it is after the end of a revoked stream, or arrives on a detour,
+        """Returns whether a run may be refused: a revocation has closed its stream, or it arrives on a detour,
         under a key that is not known here yet.
         """
         state = self.replica.state
         limit = state.limit(stream)
         if limit is not None and run.seal.sequence > limit.last:
+            return True
+        if limit is None and state.validity.restrictions.list_deferring_controllers(
+            stream, state.authority.is_within
+        ):
             return True
         return not state.keys.has_key(stream.origin.controller, run.seal.key_id)
 

@@ -248,6 +248,13 @@ class Controller:
         self.dial_attempts += 1
         world.after(delay_ms, self._dial)
 
+    def retry_if_readmitted(self) -> None:
+        """A retired controller keeps calling. Only a call after its retirement was lost or voided is simulated."""
+        parent = self.fleet.controller_of_domain[self.parent_domain].leader
+        if parent is not None and self.domain in parent.state.authority.records:
+            self.is_dismissed = False
+            self.dial_soon()
+
     def _dial(self) -> None:
         self._dialling = False
         leader = self.leader
@@ -460,6 +467,8 @@ class Fleet:
         for controller in self.controllers:
             if controller.courier is not None:
                 controller.courier.travel(TICK_MS // 2)
+            elif controller.is_dismissed and not controller.has_left:
+                controller.retry_if_readmitted()
             for replica in controller.replicas:
                 for endpoint in list(replica.endpoints):
                     replica.when_awake(endpoint.tick)

@@ -34,14 +34,14 @@ class WriteId(NamedTuple):
     """Identifies a write, also after a repair has appended it again under another sequence number."""
 
     key: Key
-    #: The request ID. For a write without one: its writer, its timestamp, and the source of a move's copy.
+    #: The request ID. For a write without one: its principal, its timestamp, and the source of a move's copy.
     request: str | tuple[str, int, bytes]
 
 
 def identify(domain: str, write: Write) -> WriteId:
     """Returns the identity of a write in a domain."""
     request = write.request_id or (
-        write.origin.controller,
+        write.principal,
         write.stamp,
         write.event().moved_from.SerializeToString(),
     )

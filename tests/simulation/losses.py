@@ -1,8 +1,8 @@
 """Invariant I16: a write that reached a surviving controller is in effect, superseded, or named in a report.
 
 A restore reuses sequence numbers, so a write is identified by its request ID. A write without one, such as a node
-report, is identified by its writer and timestamp, and a report may count it instead of naming it. A write is superseded
-only if the writer of a current value had really seen it, whatever the causal contexts claim.
+report, is identified by its principal and timestamp, and a report may count it instead of naming it. A write is
+superseded only if the writer of a current value had really seen it, whatever the causal contexts claim.
 
 Each member of the fleet answers for every write that its log has ever stored. I1 extends the result to its peers.
 """

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import NamedTuple
 
-from controller.fleet.state_view import exists, find_node_placement
+from controller.fleet.state_view import find_node_placement
 from federation.events import aspects
 from federation.events.aspects import ACTUAL_STATE, EXISTENCE, NODE_SPEC, PLACEMENT
 from federation.events.identifiers import Key
@@ -104,7 +104,11 @@ class Namesakes:
 
     def _own_domains(self, controller: Controller, state: FederationState) -> Iterator[str]:
         for by, path in self._declared:
-            if by is controller and state.authority.get_path(path[-1]) == path:
+            if (
+                by is controller
+                and state.authority.get_path(path[-1]) == path
+                and path[-1] in state.authority.records
+            ):
                 yield path[-1]
 
     def _use(self, controller: Controller, proposal: Proposal) -> None:
@@ -218,7 +222,7 @@ def _check_node_owner(root: FederationState) -> None:
     if len(owners) > 1:
         _fail(f"the nodes of {sorted(owners)} have one id, and no clash is recorded")
     home = find_node_placement(root, NODE)
-    if home is not None and not exists(root, home.domain, NODE):
+    if home is not None and not root.siblings(Key(home.domain, NODE, EXISTENCE)):
         _fail(f"{NODE} has fallen to {home.domain}, where it never was")
     if owners and (home is None or home.domain not in places[owners.pop()]):
         _fail(f"the root means {home} by {NODE}, which has lost the id")
