@@ -29,9 +29,10 @@ from federation.events.aspects import (
 )
 from federation.events.chain import Verifier, chain_start
 from federation.events.codec import EventDecoder, Write, stream_from_message
-from federation.events.identifiers import B, Dot, Key, Lane, StreamId, as_key
+from federation.events.identifiers import B, Dot, Key, Lane, Origin, StreamId, as_key
 from federation.events.incarnations import (
     FIRST_INCARNATION,
+    get_generation,
     get_waiting_incarnation,
     move_to_generation,
 )
@@ -230,6 +231,19 @@ class FederationState:
         if revoked and generations and incarnation < generations[0]:
             return move_to_generation(incarnation, generations[-1])
         return incarnation
+
+    def has_lost_generation(self, origin: Origin) -> bool:
+        """Returns whether `origin` is this controller in a key generation that a restore has removed from the log."""
+        generation = get_generation(origin.incarnation)
+        return (
+            generation != FIRST_INCARNATION
+            and origin.controller == self.controller
+            and generation not in self.keys.list_generations(self.controller)
+            and all(
+                get_generation(stream.origin.incarnation) != generation
+                for stream in self.stream_directory.list_written_by(self.controller)
+            )
+        )
 
     def own_streams(self) -> dict[StreamId, StreamState]:
         """Returns the streams written by this controller, except audit streams, whose events are not merged."""

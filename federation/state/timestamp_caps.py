@@ -5,7 +5,7 @@ When an upstream controller receives events that are further ahead than normal c
 remembers the time of receipt and writes the cap later.
 
 A controller whose clock has stepped back caps its own events, once a peer's clock confirms that the old time was wrong
-rather than the new one. The same applies to copies that a move made of events that were not capped yet.
+rather than the new one. The same applies to the copies that a move or a repair makes of such events.
 
 An event's effective timestamp is the minimum of its own timestamp and all caps that cover it. Caps are replicated, so
 every controller computes the same value.
@@ -141,7 +141,7 @@ class TimestampCaps:
         writes: Sequence[Write | None],
         commit: event_pb2.Commit,
     ) -> None:
-        """Adds a pending cap for events that a move copied with future timestamps.
+        """Adds a pending cap for events that a move or a repair copied with future timestamps.
 
         A cap on the original events would not apply to the copies.
 
@@ -155,9 +155,7 @@ class TimestampCaps:
         timestamps = {
             write.sequence: write.stamp
             for write in writes
-            if write is not None
-            and write.stamp > max_timestamp
-            and write.event().HasField("moved_from")
+            if write is not None and write.stamp > max_timestamp
         }
         if timestamps:
             record = build_cap(

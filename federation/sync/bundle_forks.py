@@ -223,7 +223,9 @@ class BundleForkDetector:
         return any(
             self._is_current(stream) or head.sequence <= self._state.received(stream)
             for stream, head in self._heads.items()
-            if stream not in self.rejected and self._state.limit(stream) is None
+            if stream not in self.rejected
+            and self._state.limit(stream) is None
+            and not self._state.has_lost_generation(stream.origin)
         )
 
     def _reject(self, head: PeerPosition, last_sequence: int) -> None:

@@ -113,6 +113,12 @@ def check_received_run(
         return RunDecision(Receipt.GAP, run)
     is_own_stream = stream.origin.controller == writer.controller
     keys = state.keys
+    if (
+        is_own_stream
+        and state.has_lost_generation(stream.origin)
+        and not keys.has_key(writer.controller, run.seal.key_id)
+    ):
+        return RunDecision(Receipt.KEY_AWAITED, run)
     if is_own_stream and stream.origin.incarnation >= writer.incarnation:
         return _classify_mismatched_run(peer, stream, run, state, OWN_STREAM_AHEAD)
     run = trim_run(run, head.received)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from federation.errors import SigningKeyNotActive
 from federation.events.identifiers import Lane, Origin, StreamId
-from federation.events.incarnations import FIRST_INCARNATION, get_generation
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, KEY_UNKNOWN, OUT_OF_SCOPE
 from federation.rules.restrictions import STREAM_SEALED
 from federation.state.moves import MOVING_AWAY, MOVING_IN, pause_reason
@@ -59,28 +58,13 @@ def check_signing_key(state: FederationState, origin: Origin, domain: str, key_i
         return KEY_SUPERSEDED if keys.is_retired(origin.controller, key_id) else ""
     if not keys.has_key(origin.controller, key_id):
         return KEY_UNKNOWN
-    if not _is_generation_known(state, origin):
+    if state.has_lost_generation(origin):
+        # The key from the backup was revoked, so a stream that starts with its signature could never be replicated.
         return KEY_NOT_VALID
     stream = StreamId(domain, origin, Lane.CONTROL)
     next_sequence = state.received(stream) + 1
     return keys.check_entitlement(
         stream, domain, next_sequence, next_sequence, key_id, state.authority
-    )
-
-
-def _is_generation_known(state: FederationState, origin: Origin) -> bool:
-    """Returns False if a peer has revealed a key generation that a restore has removed from the log.
-
-    The key from the backup was revoked then, and a stream that starts with its signature could never be replicated.
-    """
-    generation = get_generation(origin.incarnation)
-    return (
-        generation == FIRST_INCARNATION
-        or generation in state.keys.list_generations(origin.controller)
-        or any(
-            get_generation(stream.origin.incarnation) == generation
-            for stream in state.stream_directory.list_written_by(origin.controller)
-        )
     )
 
 

@@ -52,11 +52,20 @@ def _iter_actions(fleet: Fleet) -> Iterator[Action]:
     # The item of any other controller in recovery mode says that it ends the mode by catching up with its parent.
     if fleet.leaders[leader_of(fleet.root)].is_recovering:
         yield "confirms the membership", fleet.root, confirm_membership
-    for each in fleet.members:
-        reason = leader_of(each).proposal().signing_blocked
-        if reason and reason not in PAUSE_REASONS:
+    for each in fleet.members[1:]:
+        parent, reason = (
+            fleet.controller_of_domain[each.parent_domain],
+            leader_of(each).proposal().signing_blocked,
+        )
+        # An air-gapped controller may not know of its revocation. Its sync is then overdue, and the import says why.
+        is_rejected = (
+            each.courier
+            and each.courier.error
+            and not each.find_granted_key(leader_of(parent).state)
+        )
+        if is_rejected or (reason and reason not in PAUSE_REASONS):
             command = partial(grant_key, child=each)
-            yield from _ask_parent(each, each.domain, f"grants {each.name} a key", command)
+            yield from _ask_parent(parent, each.domain, f"grants {each.name} a key", command)
     for each in fleet.members:
         state = leader_of(each).state
         for item in check_streams(state, each.domain, AttentionLimits(), LATER_MS):

@@ -168,7 +168,11 @@ def export_bundle(
     while (reading := selection.next_read()) is not None:
         selection.add_commits(reading, exporter.commits(reading.first_offset, 64))
         runs += selection.runs()
-    return Bundle(sender, sender.signer_for(state).key_id, manifest, runs)
+    key_id = sender.signer_for(state).key_id
+    if sender.parent == receiver.number and receiver.leader is not None:
+        # Whoever has a new key granted also configures it as `trust.signing_key`.
+        key_id = sender.find_granted_key(receiver.leader.state) or key_id
+    return Bundle(sender, key_id, manifest, runs)
 
 
 def export_missing(exporter: Replica, importer: Replica) -> Bundle:

@@ -147,6 +147,15 @@ class Controller:
                 return signer
         return self.signers[0]
 
+    def find_granted_key(self, state: FederationState) -> str:
+        """Returns the ID of its newest key that is granted and not revoked in a state, or an empty string."""
+        for key_id in (each.key_id for each in reversed(self.signers)):
+            if state.keys.has_key(self.name, key_id) and not state.keys.is_revoked(
+                self.name, self.domain, key_id, state.authority
+            ):
+                return key_id
+        return ""
+
     def origin(self, state: FederationState) -> Origin:
         """Returns the origin under which it writes. After a revoked or lost incarnation, it uses a later one."""
         return Origin(self.name, state.get_own_incarnation(self.incarnation))
@@ -360,6 +369,10 @@ class Fleet:
         at = self.controller_of_domain.get(domain)
         is_named = domain in leader_of(self.root).state.authority.retired
         return is_named or (at is not None and self.is_retired(at.parent_domain))
+
+    def count_commits(self) -> int:
+        """Returns the total length of all logs."""
+        return sum(len(each.log.commits) for each in self.controllers)
 
     def open_air_gap(self, child: Controller) -> None:
         """Makes bundles the only link between a controller and its parent. Call it before `start`."""

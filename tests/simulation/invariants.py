@@ -137,8 +137,8 @@ def _check_level(fleet: Fleet, states: dict[str, FederationState]) -> None:
         if child.courier is not None:
             if child.courier.error:
                 _fail("I15", child.courier.error)
-        elif not child.is_linked:
-            _fail("I15", f"{child.name} has no session with its parent")
+        elif not child.is_in_sync:
+            _fail("I15", f"{child.name} is not in sync with its parent")
     for controller in fleet.members:
         for stream, held in states[controller.name].streams.items():
             limit = states[controller.name].limit(stream)
@@ -408,11 +408,13 @@ def _check_clocks(fleet: Fleet, states: dict[str, FederationState]) -> None:
     explain from its time of receipt.
     """
     root = states[fleet.root.name]
+    # Only a session can show the root that its clock was ahead, rather than that it is behind now.
+    has_peer_clock = any(each.parent == 0 and each.is_linked for each in fleet.controllers)
     now = ms_to_hlc(fleet.world.wall_ms + HONEST_SKEW_MS + MAX_AHEAD_MS)
     for key, siblings in root.table.items():
         lane = key.aspect.lane
         for write in siblings if key.domain not in SHARED_IDS else ():
-            if root.effective_stamp(key, write) > now:
+            if root.effective_stamp(key, write) > now and has_peer_clock:
                 _fail(
                     "I7",
                     f"{key} by {write.dot} counts as made {write.stamp >> 16} ms, in the future",

@@ -22,6 +22,9 @@ from tests.simulation.world import InvariantViolated, World
 #: versions of streams are replaced level by level. Over a slow link with little credit, one event takes a round.
 REST_ROUNDS = 300
 
+#: Rounds without a commit after which a link is taken to wait for an operator. I15 requires it to be in sync later.
+STALLED_ROUNDS = 40
+
 #: Minimum number of these rounds. Controllers exchange their clock times meanwhile, and find wrong clocks.
 CLOCK_ROUNDS = 2
 
@@ -93,8 +96,7 @@ def _play(fleet: Fleet, mix: Mix, *, with_rollouts: bool) -> None:
     invariants.check(fleet)
     mix.namesakes.check()
     if rollouts is not None:
-        fleet.close_air_gaps()
-        come_to_rest(world, fleet)
+        _reconnect_air_gaps(fleet)
         if with_rollouts:
             rollouts.finish()
         else:
@@ -107,6 +109,14 @@ def _play(fleet: Fleet, mix: Mix, *, with_rollouts: bool) -> None:
         )
     elif world.happens(MOVING) and not rollouts:
         _play_move(world, fleet, mix.faults)
+    _reconnect_air_gaps(fleet)
+
+
+def _reconnect_air_gaps(fleet: Fleet) -> None:
+    if fleet.close_air_gaps():
+        come_to_rest(fleet.world, fleet)
+        come_to_rest(fleet.world, fleet)  # The new sessions compare their clocks.
+        invariants.check(fleet)
 
 
 def _play_retirements(
@@ -170,8 +180,14 @@ def _plan_requests(world: World, clients: Clients, strikes: Sequence[int]) -> No
 
 
 def come_to_rest(world: World, fleet: Fleet) -> None:
+    """Runs a fleet until its links are in sync, or make no more progress. Raises `InvariantViolated`."""
+    world.renew_events()
+    commits: list[int] = []
     for rounds in range(REST_ROUNDS):
         world.run_until(world.now_ms + TICK_MS)
+        commits.append(fleet.count_commits())
+        if commits.count(commits[-1]) > STALLED_ROUNDS:
+            return
         fleet.tick()
         if rounds >= CLOCK_ROUNDS and _is_quiet(fleet):
             world.drain()

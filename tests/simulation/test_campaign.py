@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from tests.simulation.campaign import SCENARIOS, run_range
+from tests.simulation.campaign import SCENARIOS, SEEDS_FOR_ALL_PAIRS, Summary, run_range
 from tests.simulation.disasters.play import play_disaster
+from tests.simulation.history import History
+from tests.simulation.mix import SHARES
 from tests.simulation.planted import PLANTED
-from tests.simulation.run import simulate, simulate_rollouts
+from tests.simulation.run import play, simulate, simulate_rollouts
 
 #: The fuzzing stage of a release runs a thousand.
 FLEETS = 10
@@ -24,29 +26,40 @@ def test_invariants_hold_for_sample_fleets(scenario: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "seed",
+    "kinds",
     [
-        pytest.param(242924, id="a second restore loses a transfer"),
-        pytest.param(313450, id="a value of an unrecorded conflict is removed"),
-        pytest.param(315992, id="a parent's clock is corrected before its child's"),
+        "revocation void-since",
+        "revocation void-since pruning",
+        "restore rollback air-gap",
+        "restore revocation collision",
     ],
 )
-def test_invariants_hold_for_regression_fleets(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tests.simulation.run.RESTORED_AND_ROTATED", 0)
+def test_invariants_hold_for_combined_faults_at_three_levels(
+    kinds: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tests.simulation.fleet.WITH_ROLLOUTS", 0)
+    for seed in (1013, 1031, 1050):
+        play(seed, parents=(0, 0, 1), kinds={"partition", "crash", "transfer", *kinds.split()})
+
+
+def test_large_campaign_must_combine_every_pair_of_fault_kinds() -> None:
+    summary = Summary(seeds=SEEDS_FOR_ALL_PAIRS)
+    for absent in ("pruning", "restore"):
+        history = History(faults=SHARES.keys() - {absent})
+        history.count_pairs()
+        summary.figures.add(history.figures)
+
+    assert summary.missing_pairs == [("pruning", "restore")]
+    assert summary.format_pairs().splitlines()[2].split() == ["clock", "2", "2"]
+
+
+@pytest.mark.parametrize("seed", [242924, 313450, 315992])
+def test_invariants_hold_for_regression_fleets(seed: int) -> None:
     simulate(seed)
 
 
-@pytest.mark.parametrize(
-    "seed",
-    [
-        pytest.param(1181, id="a revocation voids a transfer"),
-        pytest.param(1194, id="a root and its region lose the same transfer"),
-    ],
-)
-def test_invariants_hold_for_regression_disasters(
-    seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("tests.simulation.disasters.play.ROTATED", 0)
+@pytest.mark.parametrize("seed", [1181, 1194, 900004])
+def test_invariants_hold_for_regression_disasters(seed: int) -> None:
     play_disaster(seed)
 
 
@@ -59,10 +72,6 @@ def test_invariants_hold_for_regression_disasters(
 )
 def test_invariants_hold_for_regression_rollouts(seed: int) -> None:
     simulate_rollouts(seed)
-
-
-def test_invalidated_transfer_in_a_retired_domain_affects_no_other_domain() -> None:
-    play_disaster(900004)
 
 
 def test_rollouts_do_not_wait_for_a_domain_that_a_name_collision_has_orphaned() -> None:

@@ -32,6 +32,7 @@ from tests.examples import seeds
 from tests.simulation.fleet import Controller, Fleet
 from tests.simulation.keys import ROOT as ROOT_KEY
 from tests.simulation.keys import VERIFIER, signer_of
+from tests.simulation.mix import SHARES
 from tests.simulation.run import play
 
 NOW_MS = 1_900_000_000_000
@@ -201,18 +202,22 @@ def compared(fleet: Fleet, chance: random.Random, directory: Path) -> int:
     return len(children)
 
 
+def play_append_only(seed: int, monkeypatch: pytest.MonkeyPatch) -> Fleet:
+    """Simulates a fleet in which old files have the same events as a link would send at the end.
+
+    Restores and revocations change earlier events, and the link of a retired or moved domain carries nothing.
+    """
+    for kind in ("restore", "rollback", "revocation", "void-since", "retirement"):
+        monkeypatch.setitem(SHARES, kind, 0.0)
+    monkeypatch.setattr("tests.simulation.run.MOVING", 0.0)
+    return play(seed)
+
+
 @seeds(5, thorough=20)
 def test_bundles_and_links_produce_the_same_state(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # Of a log that was set back, files made before and after hold different versions.
-    monkeypatch.setattr("tests.simulation.run.RESTORED", 0.0)
-    # Events that are voided later are in files made before that, and a link does not send them any more.
-    monkeypatch.setattr("tests.simulation.intrigue.Intrigue.expel", lambda self: None)
-    # The link of a retired domain carries nothing.
-    for closing_act in ("RETIRING", "MOVING"):
-        monkeypatch.setattr(f"tests.simulation.run.{closing_act}", 0.0)
-    assert compared(play(seed), random.Random(seed), tmp_path)
+    assert compared(play_append_only(seed, monkeypatch), random.Random(seed), tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -242,4 +247,4 @@ def test_the_comparison_finds_a_planted_bug(
 
         monkeypatch.setattr(BundleSelection, "__init__", cut_short)
     with pytest.raises(AssertionError):
-        compared(play(0), random.Random(0), tmp_path)
+        compared(play_append_only(0, monkeypatch), random.Random(0), tmp_path)

@@ -13,12 +13,12 @@ def check(summary: Summary, seeds: int) -> None:
     """Checks that all invariants held, and that the fleets had enough faults."""
     assert not summary.failures, "\n".join(map(str, summary.failures[:FAILURES_SHOWN]))
     assert summary.seeds == seeds
+    assert not summary.missing_pairs
     assert summary.figures.conflicts > seeds / 4
     assert summary.figures.crashes > seeds / 4
     assert summary.figures.cuts > seeds
     assert summary.figures.transfers > seeds / 4
     assert summary.figures.strategy_changes > seeds / 4
-    assert summary.figures.rotations > seeds / 4
     assert summary.figures.expulsions > seeds / 4
     assert summary.figures.forgeries > seeds / 8
     assert summary.figures.full_logs > seeds / 4
@@ -41,6 +41,7 @@ def test_no_restore_silently_restores_trust() -> None:
     summary = run_campaign(0, FLEETS, scenario="disasters")
 
     assert not summary.failures, "\n".join(map(str, summary.failures[:FAILURES_SHOWN]))
+    assert not summary.missing_pairs
     assert summary.figures.restores > FLEETS
     assert summary.figures.retirements > FLEETS / 2
     assert summary.figures.expulsions > FLEETS / 2

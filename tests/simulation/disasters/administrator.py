@@ -79,6 +79,8 @@ class Administrator:
         self.withdrawals: list[Withdrawal] = []
         #: The members that the last confirmation has listed. None: there was none since the restore.
         self.reviewed: set[str] | None = None
+        #: The victim's incarnation at that confirmation, whose revocation can void it.
+        self.reviewed_incarnation = ""
 
     def join(self, zone: Controller) -> None:
         """Lets a zone join the victim."""
@@ -117,6 +119,7 @@ class Administrator:
                 return
             undone = {each.zone for each in self.withdrawals if each.is_undone(state)}
             self.reviewed = set(state.authority.records)
+            self.reviewed_incarnation = proposal.identity.incarnation
             for zone in self._fleet.zones:
                 if zone in undone | self._fleet.stolen and zone.domain in self.reviewed:
                     self._retire(proposal, zone)

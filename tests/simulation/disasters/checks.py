@@ -53,7 +53,10 @@ class Checks:
         fleet, reviewed = self._fleet, self._administrator.reviewed
         if fleet.root is fleet.victim or fleet.root in fleet.offline:
             return False
-        if reviewed is not None:
+        revoked = leader_of(fleet.victim).state.validity.restrictions.revoked_incarnation(
+            fleet.victim.name
+        )
+        if reviewed is not None and self._administrator.reviewed_incarnation > revoked:
             return withdrawal.zone.domain not in reviewed
         return fleet.root not in withdrawal.witnesses
 
@@ -82,8 +85,8 @@ class Checks:
     def _is_in_sync(self, peer: Controller) -> bool:
         fleet, state = self._fleet, leader_of(self._fleet.victim).state
         # The bundles of a revoked zone are rejected, so it cannot return anything.
-        courier = (fleet.victim if peer is fleet.root else peer).courier
-        is_mute = courier is not None and courier.error
+        child = fleet.victim if peer is fleet.root else peer
+        is_mute = child.courier.error if child.courier else not child.is_linked
         return peer not in fleet.offline and peer.domain in state.authority.records and not is_mute
 
     def _is_recovering(self, controller: Controller) -> bool:

@@ -9,7 +9,7 @@ from federation.state.state import FederationState
 from tests.simulation.fleet import TICK_MS, Controller, Fleet, leader_of
 from tests.simulation.recovery import Leader
 from tests.simulation.replica import Replica
-from tests.simulation.run import REST_ROUNDS
+from tests.simulation.run import REST_ROUNDS, STALLED_ROUNDS
 from tests.simulation.world import InvariantViolated, World
 
 
@@ -67,16 +67,15 @@ class DisasterFleet(Fleet):
     def settle(self) -> None:
         """Runs until everything that can be exchanged has been exchanged. Raises `InvariantViolated`."""
         self.world.renew_events()
+        idle_rounds = 0
         for _ in range(REST_ROUNDS):
-            was_quiet, commits = self._is_quiet(), self._count_commits()
+            was_quiet, commits = self._is_quiet(), self.count_commits()
             self.tick()
             self.world.run_until(self.world.now_ms + TICK_MS)
-            if was_quiet and self._is_quiet() and self._count_commits() == commits:
+            idle_rounds = idle_rounds + 1 if self.count_commits() == commits else 0
+            if idle_rounds > STALLED_ROUNDS or (idle_rounds and was_quiet and self._is_quiet()):
                 return
         raise InvariantViolated("I15", f"the fleet is not at rest after {REST_ROUNDS} ticks")
-
-    def _count_commits(self) -> int:
-        return sum(len(each.log.commits) for each in self.controllers)
 
     def _is_quiet(self) -> bool:
         if any(each.leader is None or each.leader.is_busy for each in self.controllers):

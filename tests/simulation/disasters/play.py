@@ -75,6 +75,10 @@ class _Story:
             self._play_disaster(*(self._back_up() if world.happens(0.5) else night))
         invariants.check(fleet)
         self._mix.namesakes.check()
+        if fleet.close_air_gaps():
+            self._settle()
+            self._settle()  # The new sessions compare their clocks.
+            invariants.check(fleet)
 
     def _play_disaster(
         self, backups: dict[Controller, Backup], positions: dict[StreamId, Position]
