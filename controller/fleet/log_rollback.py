@@ -91,7 +91,8 @@ def _last_restore(state: FederationState, identity: Identity) -> str:
     invalidated_incarnations = (
         stream.origin.incarnation
         for stream, stream_state in state.own_streams().items()
-        if (stream.domain, stream.lane) == (identity.domain, Lane.CONTROL)
+        if stream.domain == identity.domain
+        and stream.lane in (Lane.CONTROL, LOG_ROLLED_BACK.lane)
         and not stream_state.applied
     )
     return max(filter(is_restored, invalidated_incarnations), default="")

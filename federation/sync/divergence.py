@@ -27,6 +27,8 @@ class DivergenceTracker:
         self.differing: list[PeerPosition] = []
         #: The peer's other differing positions, each with the revocation that was known when it arrived.
         self._peer_resolved_positions: dict[StreamId, tuple[PeerPosition, StreamLimit | None]] = {}
+        #: The streams in which the peer was ahead, and that had no final position at that time.
+        self._open_streams: set[StreamId] = set()
         #: IDs of this controller's own keys that signed events returned by the peer, but are not in the log yet.
         self.awaited_keys: set[str] = set()
         #: Streams in which the child is ahead and whose writer is unknown, so it could be upstream or downstream.
@@ -54,6 +56,12 @@ class DivergenceTracker:
             self._unknown_writers.add(stream)
         if (position.sequence, position.chain_hash) == local_position:
             return
+        if (
+            not peer_is_parent
+            and position.sequence > local_position[0]
+            and state.limit(stream) is None
+        ):
+            self._open_streams.add(stream)
         if resolves_forks(state, stream, self._scope.peer, peer_is_parent=peer_is_parent):
             self.differing.append(build_peer_position(stream, position))
             writer = stream.origin.controller
@@ -110,6 +118,18 @@ class DivergenceTracker:
             or any(keys.has_key(controller, key_id) for key_id in self.awaited_keys)
             or (tree_changed and self._has_unrecorded_collision)
             or (tree_changed and self._has_new_revocation())
+            or (tree_changed and self._has_rejected_valid_events())
+        )
+
+    def _has_rejected_valid_events(self) -> bool:
+        """Returns whether events that a deferred revocation may have kept out have turned out to be valid."""
+        state = self._state
+        return any(
+            state.validity.restrictions.list_deferring_controllers(
+                stream, state.authority.is_within
+            )
+            for stream in self._open_streams
+            if (limit := state.limit(stream)) and state.received(stream) < limit.last
         )
 
     def _has_new_revocation(self) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from federation.errors import SigningKeyNotActive
 from federation.events.identifiers import Lane, Origin, StreamId
+from federation.events.incarnations import is_restored
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, KEY_UNKNOWN, OUT_OF_SCOPE
 from federation.rules.restrictions import STREAM_SEALED
 from federation.state.moves import MOVING_AWAY, MOVING_IN, pause_reason
@@ -58,7 +59,7 @@ def check_signing_key(state: FederationState, origin: Origin, domain: str, key_i
         return KEY_SUPERSEDED if keys.is_retired(origin.controller, key_id) else ""
     if not keys.has_key(origin.controller, key_id):
         return KEY_UNKNOWN
-    if state.has_lost_generation(origin):
+    if is_restored(origin.incarnation) and state.has_lost_generation(origin):
         # The key from the backup was revoked, so a stream that starts with its signature could never be replicated.
         return KEY_NOT_VALID
     stream = StreamId(domain, origin, Lane.CONTROL)

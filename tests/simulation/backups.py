@@ -41,6 +41,8 @@ class Backup(NamedTuple):
     log: LogCopy
     incarnation: str
     ledger: bytes
+    #: The index of its signing key.
+    signer: int
 
     @property
     def end(self) -> int:
@@ -124,7 +126,9 @@ class Backups:
         incarnation = newest.identity.incarnation if newest.alive else controller.incarnation
         if not is_valid_incarnation(incarnation):
             incarnation = controller.incarnation  # It is waiting for a key.
-        backup = Backup(controller.log.copy(), incarnation, controller.ledger.data)
+        backup = Backup(
+            controller.log.copy(), incarnation, controller.ledger.data, controller.oldest_signer
+        )
         self._world.trace(f"a backup of {controller.name} is taken at offset {backup.end}")
         return backup
 
@@ -141,6 +145,7 @@ class Backups:
             (each, controller.name) for each in requests - controller.log.list_requests()
         }
         controller.incarnation, controller.ledger = backup.incarnation, MemoryLedger(backup.ledger)
+        controller.oldest_signer = backup.signer
         if is_announced:
             controller.incarnation = controller.choose_incarnation(backup.incarnation)
             controller.ledger = MemoryLedger()

@@ -163,6 +163,7 @@ def export_bundle(
         held=stream_positions(state, scope.is_accepted),
         rejected_versions=sender.ledger.rejected_versions(receiver.name),
     )
+    manifest.create_time.FromMilliseconds(sender.wall_ms())
     selection = BundleSelection(state, scope.is_sent, positions, scope.needs_arrival_times)
     runs: list[event_pb2.Run] = []
     while (reading := selection.next_read()) is not None:

@@ -305,7 +305,7 @@ class Endpoint:
         limit = state.limit(stream)
         if limit is not None and run.seal.sequence > limit.last:
             return True
-        if limit is None and state.validity.restrictions.list_deferring_controllers(
+        if state.validity.restrictions.list_deferring_controllers(
             stream, state.authority.is_within
         ):
             return True

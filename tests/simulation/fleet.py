@@ -84,6 +84,8 @@ class Controller:
         self.parent_domain = f"d{parent}" if parent is not None else ""
         #: Its signing keys, the newest last. The log says which one is valid.
         self.signers = [signer_of(self.name)]
+        #: The index of the oldest key that it still has. A new key replaces the earlier ones once it is in use.
+        self.oldest_signer = 0
         self.ledger = MemoryLedger()
         #: Carries bundles to and from its parent. None if the link is a network connection.
         self.courier: Courier | None = None
@@ -141,11 +143,15 @@ class Controller:
 
     def signer_for(self, state: FederationState) -> KeyedHashSigner:
         """Returns the newest key that is valid according to the log."""
-        known = [each for each in self.signers[1:] if state.keys.has_key(self.name, each.key_id)]
+        known = [
+            each
+            for each in self.signers[self.oldest_signer + 1 :]
+            if state.keys.has_key(self.name, each.key_id)
+        ]
         for signer in reversed(known):
             if not check_signing_key(state, self.origin(state), self.domain, signer.key_id):
                 return signer
-        return self.signers[0]
+        return self.signers[self.oldest_signer]
 
     def find_granted_key(self, state: FederationState) -> str:
         """Returns the ID of its newest key that is granted and not revoked in a state, or an empty string."""

@@ -454,11 +454,13 @@ def _check_audit(fleet: Fleet, stored: Stored, void: _Void) -> None:
         (write.origin.controller, write.stamp) for _, write in stored if write.aspect == "audit"
     }
     for member in fleet.members:
-        for stream, write in iter_writes(member.log.commits, Lane.AUDIT):
-            if not (
-                (stream.origin.controller, write.stamp) in at_root
-                or void.covers(stream, write.sequence)
-                or is_reported(reports, stream.domain, write)
+        entries = list(iter_writes(member.log.commits, Lane.AUDIT))
+        accounted = at_root | {
+            (w.origin.controller, w.stamp) for s, w in entries if void.covers(s, w.sequence)
+        }
+        for stream, write in entries:
+            if (stream.origin.controller, write.stamp) not in accounted and not is_reported(
+                reports, stream.domain, write
             ):
                 _fail(
                     "I12",

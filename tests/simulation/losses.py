@@ -45,21 +45,34 @@ def check_losses(fleet: Fleet) -> None:
         )
         accounted = fleet.history.add_superseded(current)
         repairs = (commit for commit in log.commits if commit.repair.adopted)
-        commits = chain(
-            log.commits, log.complete, map(state.validity.truncations.filter_commit, repairs)
-        )
-        for stream, write in iter_writes(commits):
-            if stream.lane is Lane.AUDIT or write.aspect == "dropped_events":
-                continue  # I12 covers audit entries. A lost report is written again.
-            if (name := identify(stream.domain, write)) in accounted:
-                continue
-            if not is_reported(reports, stream.domain, write):
-                raise InvariantViolated(
-                    "I16",
-                    f"{member.name} has lost {write.aspect} {name} ({stream} {write.sequence}), and nobody was told",
-                )
-            reported.add(name)
+        commits = chain(log.commits, map(state.validity.truncations.filter_commit, repairs))
+        reported |= _require_reports(member.name, commits, accounted, reports)
+        # A pruned write stays superseded if its successor is voided later.
+        accounted |= fleet.history.add_superseded(reported)
+        reported |= _require_reports(member.name, log.complete, accounted, reports)
     fleet.history.figures.dropped = len(reported)
+
+
+def _require_reports(
+    holder: str,
+    commits: Iterable[event_pb2.Commit],
+    accounted: set[WriteId],
+    reports: list[facts_pb2.DroppedEvents],
+) -> set[WriteId]:
+    """Returns the writes in `commits` that are not `accounted` for, all of which must be reported."""
+    reported = set()
+    for stream, write in iter_writes(commits):
+        if stream.lane is Lane.AUDIT or write.aspect == "dropped_events":
+            continue  # I12 covers audit entries. A lost report is written again.
+        if (name := identify(stream.domain, write)) in accounted:
+            continue
+        if not is_reported(reports, stream.domain, write):
+            raise InvariantViolated(
+                "I16",
+                f"{holder} has lost {write.aspect} {name} ({stream} {write.sequence}), and nobody was told",
+            )
+        reported.add(name)
+    return reported
 
 
 def list_reports(fleet: Fleet) -> list[facts_pb2.DroppedEvents]:

@@ -44,6 +44,7 @@ from federation.state.conflicts import ConflictLedger
 from federation.state.run_applier import RunApplier
 from federation.state.state import FederationState
 from federation.state.timestamp_caps import TimestampCaps
+from federation.state.voided_events import VoidedEvents
 from federation.storage.retention import SupersededEventFinder
 from federation.sync.link_scope import LinkScope
 from federation.sync.outbox import Outbox
@@ -305,7 +306,7 @@ PLANTED: dict[str, PlantedBug] = {
     "passed-on-forgotten": PlantedBug("I9", ForwardedRequests, "forwarded_to", _always(None)),
     "no-way-is-doubt": PlantedBug("I9", ForwardedRequests, "cancel_attempt", _always(None)),
     "seals-unverified": PlantedBug("I10", KeyRing, "is_seal_valid", _always(True)),
-    "old-keys-good": PlantedBug("I10", KeyRing, "_is_retired_before", _always(False)),
+    "old-keys-good": PlantedBug("I10", KeyRing, "check_entitlement", _always("")),
     "sealed-goes-on": PlantedBug("I10", StreamRestrictions, "limit", _always(None)),
     "void-stands": PlantedBug("I10", ValidityChecker, "_has_invalid_events", _always(False)),
     "versions-refused": PlantedBug(
@@ -319,6 +320,7 @@ PLANTED: dict[str, PlantedBug] = {
     ),
     "audit-lost": PlantedBug("I12", clients_module, "write_audit", _audit_only_here),
     "not-reappended": PlantedBug("I16", Proposal, "reappend", _always(None)),
+    "voided-unreported": PlantedBug("I16", VoidedEvents, "add", _always(None)),
     "old-versions-return": PlantedBug("I17", fork_search_module, "compare", _leave_old_versions),
     "slots-granted-twice": PlantedBug(
         "I18", Ledger, "free_slots", rollout_bugs.forget_granted_slots

@@ -318,11 +318,13 @@ class Replica:
     def proposal(self) -> Proposal:
         """Returns an empty proposal for the next commit."""
         controller = self.controller
+        signer = controller.signer_for(self.state)
+        controller.oldest_signer = controller.signers.index(signer)
         return Proposal(
             self.state,
             self.identity,
             self.clock,
-            controller.signer_for(self.state),
+            signer,
             controller.wall_ms(),
             self.parent_ms(),
         )

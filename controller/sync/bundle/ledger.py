@@ -182,12 +182,14 @@ class BundleLedger:
         peer_positions = {
             stream_from_message(position.stream): position.sequence for position in peer.held
         }
-        if manifest.incarnation > peer.imported_incarnation:
-            # The peer's log was rolled back, so its earlier acknowledgements are no longer valid.
+        version = manifest.incarnation, manifest.counter
+        if version > (peer.imported_incarnation, peer.imported_counter) or (
+            manifest.create_time.ToMilliseconds() > peer.imported_create_time.ToMilliseconds()
+        ):
+            # A restore or a fork repair may have removed events that the peer had acknowledged.
             peer_positions = {}
         elif manifest.incarnation < peer.imported_incarnation:
             positions = {}  # This bundle predates the peer's restore.
-        version = manifest.incarnation, manifest.counter
         if version >= (peer.imported_incarnation, peer.imported_counter):
             peer.imported_incarnation, peer.imported_counter = version
             peer.imported_create_time.CopyFrom(manifest.create_time)
