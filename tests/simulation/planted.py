@@ -35,6 +35,7 @@ from controller.fleet.assignment import guard, membership
 from controller.fleet.assignment.redundancy_groups import GroupStatus
 from federation.events.clock import HybridClock, ms_to_hlc
 from federation.events.codec import stream_from_message
+from federation.events.incarnations import is_valid_incarnation
 from federation.events.merge import Siblings, Weight, write_weight
 from federation.rules.authority import AuthorityTable
 from federation.rules.keys import KeyRing
@@ -206,6 +207,14 @@ def _ignore_admissions(original: Callable[..., Any]) -> Callable[..., Any]:
     return lambda timestamp_caps, domain, lane, write: write.stamp
 
 
+def _accept_revoked_keys(original: Callable[..., Any]) -> Callable[..., Any]:
+    return lambda keys, stream, *arguments: (
+        ""
+        if is_valid_incarnation(stream.origin.incarnation)
+        else original(keys, stream, *arguments)
+    )
+
+
 def _refuse_other_versions(original: Callable[..., Any]) -> Callable[..., Any]:
     def evaluate(peer: str, stream: Any, run: Any, state: FederationState, reason: str) -> Any:
         return original(peer, stream, run, state, reason)._replace(receipt=Receipt.QUARANTINED)
@@ -285,7 +294,7 @@ PLANTED: dict[str, PlantedBug] = {
     "full-log-answers": PlantedBug("I3", Replica, "_no_room", _answer_without_room),
     "log-without-fsync": PlantedBug("I3", Replica, "crash", _crash_losing_last_commit),
     "current-values-removed": PlantedBug(
-        "I3", SupersededEventFinder, "_scan_run", _remove_current_values
+        "I16", SupersededEventFinder, "_scan_run", _remove_current_values
     ),
     "grants-unchecked": PlantedBug("I4", progress_module, "check_run", _always("")),
     "terms-unchecked": PlantedBug("I4", progress_module, "check_event", _always("")),
@@ -306,7 +315,7 @@ PLANTED: dict[str, PlantedBug] = {
     "passed-on-forgotten": PlantedBug("I9", ForwardedRequests, "forwarded_to", _always(None)),
     "no-way-is-doubt": PlantedBug("I9", ForwardedRequests, "cancel_attempt", _always(None)),
     "seals-unverified": PlantedBug("I10", KeyRing, "is_seal_valid", _always(True)),
-    "old-keys-good": PlantedBug("I10", KeyRing, "check_entitlement", _always("")),
+    "old-keys-good": PlantedBug("I10", KeyRing, "check_entitlement", _accept_revoked_keys),
     "sealed-goes-on": PlantedBug("I10", StreamRestrictions, "limit", _always(None)),
     "void-stands": PlantedBug("I10", ValidityChecker, "_has_invalid_events", _always(False)),
     "versions-refused": PlantedBug(

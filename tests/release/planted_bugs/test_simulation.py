@@ -28,7 +28,7 @@ OF_DISASTERS = {f"I{number}" for number in range(30, 34)}
 
 #: The fault kinds that a bug or an invariant needs besides partitions and transfers. Its fleets have only these.
 NEEDED_FAULTS = {
-    "I3": "crash full-log pruning",
+    "I3": "crash full-log",
     "I7": "clock",
     "I10": "forgery revocation void-since",
     "I11": "forgery revocation",
@@ -36,6 +36,7 @@ NEEDED_FAULTS = {
     "I17": "rollback",
     "I21": "collision",
     "I22": "retirement",
+    "current-values-removed": "pruning",
     "fence-off": "pause",
     "versions-refused": "rollback",
     "voided-unreported": "void-since",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given
@@ -266,6 +267,12 @@ def test_revoked_controller_continues_with_a_new_incarnation_and_granted_key(
     assert standing == "KEY_NOT_VALID"
 
 
+def write_in_ungranted_generation(thief: MemoryController) -> None:
+    """Writes a policy without the check that stops an honest controller."""
+    with patch.object(thief.state, "has_lost_generation", return_value=False):
+        thief.write_policy(ZONE, "evil")
+
+
 def test_stolen_key_cannot_sign_a_later_incarnation_even_if_it_arrives_first(
     tree: Tree,
 ) -> None:
@@ -273,7 +280,7 @@ def test_stolen_key_cannot_sign_a_later_incarnation_even_if_it_arrives_first(
     thief = MemoryController(tree.zone.name, ZONE, tree.root.root_signer, incarnation="2-7")
     thief.signer = tree.zone.signer
     thief.receive_from(tree.region)
-    thief.write_policy(ZONE, "evil")
+    write_in_ungranted_generation(thief)
     tree.root.receive_from(tree.region)
     tree.root.receive_from(thief)
     assert version(tree.root.state) == "evil"
@@ -315,7 +322,7 @@ def test_restore_is_recorded_again_if_a_revocation_invalidates_it(
 
 def test_the_highest_possible_incarnation_can_be_revoked(tree: Tree) -> None:
     tree.zone.identity = Identity(tree.zone.name, ZONE, LAST_INCARNATION)
-    tree.zone.write_policy(ZONE, "evil")
+    write_in_ungranted_generation(tree.zone)
     tree.region.receive_from(tree.zone)
     tree.region.expel(tree.zone.name, {})
     assert version(tree.region.state) == ""

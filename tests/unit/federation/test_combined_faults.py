@@ -1,0 +1,139 @@
+"""Restores that coincide with revocations, transfers or wrong clocks."""
+
+from __future__ import annotations
+
+import pytest
+
+from controller.fleet import recovery
+from controller.pki.signing import Ed25519Signer
+from federation.errors import SigningKeyNotActive
+from federation.events.aspects import ACTUAL_STATE, POLICY, STREAM_SEALED
+from federation.events.identifiers import Key, Lane, StreamId
+from federation.sync.bundle_forks import BundleForkDetector
+from federation.sync.bundles import stream_positions
+from federation.sync.divergence import DivergenceTracker
+from federation.sync.link_scope import LinkScope
+from federation.sync.settings import PeerRole
+from federation.writes.pending_records import find_pending_timestamp_caps
+from federation.writes.receipt import Receipt
+from federation.writes.stream_revocation import decide_revocation
+from federation.writes.transfers import authority_key, plan_transfer
+from souverix.internal.v1 import event_pb2, sync_pb2
+from souverix.v1 import node_pb2
+from tests.federation_fixture import ROOT, MemoryController, read_on
+from tests.unit.federation.sealed_tree import ZONE, Tree
+
+
+def scope_of(at: MemoryController, role: PeerRole, peer: MemoryController) -> LinkScope:
+    return LinkScope(at.state, at.identity.domain, at.name, role, peer.name, peer.identity.domain)
+
+
+def replace_region_key(tree: Tree) -> None:
+    signer = Ed25519Signer.generate()
+    tree.root.expel(tree.region.name)
+    tree.root.grant_key(tree.region.name, signer.public_key)
+    tree.region.receive_from(tree.root)
+    tree.region.signer = signer
+    tree.region.go_on()
+
+
+def test_controller_waits_for_the_grant_of_a_generation_that_a_restore_has_lost(tree: Tree) -> None:
+    region = tree.region
+    end, identity, signer = len(region.commits), region.identity, region.signer
+    replace_region_key(tree)
+    region.write_policy(ZONE, "v1")
+    [run] = region.commits[-1].runs
+    region.set_back(end)
+    region.identity, region.signer = identity, signer
+
+    assert region.submit(lambda p: p.receive(tree.zone.name, run)) is Receipt.KEY_AWAITED
+    region.go_on_after(run.stream.incarnation)
+    with pytest.raises(SigningKeyNotActive):
+        region.write_policy(ZONE, "signed with the revoked key")
+
+
+def test_recovery_mode_outlasts_a_revocation_that_voids_its_record(tree: Tree) -> None:
+    tree.root.receive_from(tree.region)
+    tree.region.go_on_after("1")
+    tree.region.submit(recovery.record_restore)
+
+    replace_region_key(tree)
+
+    assert recovery.is_recovering(tree.region.state, tree.region.identity)
+
+
+def test_session_restarts_for_valid_events_that_a_deferred_revocation_has_kept_out(
+    tree: Tree,
+) -> None:
+    region, zone = tree.region, tree.zone
+    zone.write_policy(ZONE, "v1")
+    stream = StreamId(ZONE, zone.identity.origin, Lane.CONTROL)
+    deferred = decide_revocation(region.state, zone.name, ZONE, "stolen", is_recovering=True)
+    region.submit(
+        lambda p: p.write(ZONE, f"controllers/{zone.name}", STREAM_SEALED, deferred, principal="x")
+    )
+    tracker = DivergenceTracker(scope_of(region, PeerRole.CHILD, zone))
+    tracker.record_position(stream, sync_pb2.StreamPosition(sequence=zone.state.received(stream)))
+    assert not tracker.needs_new_comparison(tree_changed=True)
+
+    region.expel(zone.name, {stream: (zone.state.received(stream), zone.state.chain_hash(stream))})
+
+    assert tracker.needs_new_comparison(tree_changed=True)
+
+
+def test_bundle_of_the_parent_repairs_the_fork_of_a_descendant(tree: Tree) -> None:
+    root, region, zone = tree.root, tree.region, tree.zone
+    stream, end = StreamId(ZONE, zone.identity.origin, Lane.CONTROL), len(zone.commits)
+    zone.write_policy(ZONE, "upstream version")
+    [run] = zone.commits[-1].runs
+    root.receive_from(zone)
+    zone.set_back(end)
+    zone.write_policy(ZONE, "other version")
+    region.receive_from(zone)
+    detector = BundleForkDetector(
+        scope_of(region, PeerRole.PARENT, root), region.identity.incarnation
+    )
+
+    read_on(detector.start(stream_positions(root.state, lambda _: True), ()), region.read)
+    read_on(detector.add_run(run), region.read)
+
+    search = detector.compare()
+    assert read_on(search, region.read) == run
+    assert read_on(search, region.read, 0).local_truncations == {stream: run.first_sequence - 1}
+
+
+def test_write_wins_and_is_announced_once_its_term_arrives(tree: Tree) -> None:
+    root, region, zone = tree.root, tree.region, tree.zone
+    key, body = Key(ZONE, "nodes/n1", ACTUAL_STATE), node_pb2.ActualState()
+    root.receive_from(region)
+    record = plan_transfer(region.state, region.name, ZONE, region.name, force=True, reason="drill")
+    region.submit(lambda p: p.write(*authority_key(ZONE), record, principal="x"))
+    transfer = region.commits[-1].runs
+    zone.receive_from(region)
+    old = root.submit(lambda p: p.write(*key, body, principal="x"))
+    new = zone.submit(lambda p: p.write(*key, body, principal="x"))
+    root.receive(region.name, zone.commits[-1].runs[0])
+    assert (len(root.state.siblings(key)), root.state.winner(key)) == (2, old)
+
+    offset = root.state.next_offset
+    applied = root.state.apply(
+        offset, event_pb2.Commit(offset=offset, runs=transfer, clock=root.state.clock)
+    )
+
+    assert root.state.winner(key) == new
+    assert key in applied.keys
+
+
+def test_reappended_write_with_a_future_timestamp_is_capped(tree: Tree) -> None:
+    root = tree.root
+    root.write_policy(ROOT, "v1")
+    [write] = root.state.siblings(Key(ROOT, "policies/p1", POLICY))
+    stream, future = (
+        StreamId(ROOT, write.origin, Lane.CONTROL),
+        write._replace(stamp=write.stamp + (1 << 40)),
+    )
+    root.go_on_after("1")
+
+    root.submit(lambda p: p.reappend(stream, future, 0, supersedes_reappended=True))
+
+    assert find_pending_timestamp_caps(root.state, ROOT, root.now_ms)
