@@ -129,4 +129,9 @@ def find_pending_timestamp_caps(
     if latest_ms is not None and state.clock > ms_to_hlc(latest_ms + MAX_AHEAD_MS):
         # The clock has stepped back since the last commit, so no caps are pending for it yet.
         caps += caps_for_future_events(state.own_streams(), latest_ms)
-    return [(cap_key(stream.domain, record), record) for stream, record in caps]
+    # A revocation can void a domain's declaration. No peer could apply a cap in such a domain.
+    return [
+        (cap_key(stream.domain, record), record)
+        for stream, record in caps
+        if table.get_path(stream.domain)
+    ]

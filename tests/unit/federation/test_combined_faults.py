@@ -137,3 +137,13 @@ def test_reappended_write_with_a_future_timestamp_is_capped(tree: Tree) -> None:
     root.submit(lambda p: p.reappend(stream, future, 0, supersedes_reappended=True))
 
     assert find_pending_timestamp_caps(root.state, ROOT, root.now_ms)
+
+
+def test_no_cap_is_written_in_a_domain_whose_declaration_is_void(tree: Tree) -> None:
+    tree.root.expel(tree.region.name, {})
+    replace_region_key(tree)
+    region = tree.region
+
+    caps = find_pending_timestamp_caps(region.state, region.identity.domain, region.now_ms - 60_000)
+
+    assert ZONE not in {key.domain for key, _ in caps}
