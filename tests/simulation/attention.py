@@ -90,6 +90,11 @@ def _accept_batches(at: Controller, domain: str) -> Iterator[Action]:
             continue
         if batch.chain_hash not in (run.seal.chain_hash.hex() for run in progress.waiting):
             continue
+        writes = (write for run in progress.waiting for write in run.writes if write)
+        if not all(
+            at.fleet.history.wrote((stream_from_message(stream), w.sequence), w.raw) for w in writes
+        ):
+            continue  # The operator first confirms who wrote the batch.
         decision = facts_pb2.UnappliedBatchDecision(
             controller=stream.controller,
             domain=domain,

@@ -36,6 +36,8 @@ SHARES = {
 #: The time in which a fleet has the numbers of faults that `Mix.plan` lists.
 FAULTY_MS = 4_000
 
+MAX_TRANSFERS = 5
+
 #: In a fleet with air gaps: the share of links that only carry bundles.
 AIR_GAPPED_LINKS = 0.6
 
@@ -67,7 +69,7 @@ class Mix:
             ("clock", self.faults.bend_clock, 1, 3),
             ("full-log", self.faults.fill_log, 1, 2),
             ("throttling", fleet.change_child_limit, 1, 4),
-            ("transfer", self.clients.transfer, 1, 5),
+            ("transfer", self.clients.transfer, 1, MAX_TRANSFERS),
             ("revocation", intrigue.revoke, 1, 3),
             ("void-since", partial(intrigue.revoke, retention_ms), 1, 2),
             ("forgery", intrigue.forge, 1, 6),

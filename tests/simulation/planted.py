@@ -294,7 +294,7 @@ PLANTED: dict[str, PlantedBug] = {
     "full-log-answers": PlantedBug("I3", Replica, "_no_room", _answer_without_room),
     "log-without-fsync": PlantedBug("I3", Replica, "crash", _crash_losing_last_commit),
     "current-values-removed": PlantedBug(
-        "I16", SupersededEventFinder, "_scan_run", _remove_current_values
+        "I3", SupersededEventFinder, "_scan_run", _remove_current_values
     ),
     "grants-unchecked": PlantedBug("I4", progress_module, "check_run", _always("")),
     "terms-unchecked": PlantedBug("I4", progress_module, "check_event", _always("")),

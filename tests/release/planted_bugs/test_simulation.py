@@ -18,7 +18,21 @@ SEEDS_A_BUG = 1000
 
 #: Where the search for a bug begins: at the seed that found it last. This only saves time. After a change of the
 #: simulation the search goes on from there, and prints the new seed.
-FIRST_SEEDS: dict[str, int] = {}
+FIRST_SEEDS = {
+    "deletions-hide-changes": 55,
+    "fence-off": 7,
+    "terms-unranked": 17,
+    "later-wins": 14,
+    "only-master-lifted": 66,
+    "own-future-stands": 41,
+    "old-keys-good": 10,
+    "detours-open": 10,
+    "old-versions-return": 15,
+    "nodes-fall-to-winner": 36,
+    "late-zones-not-retired": 14,
+    "strategy-turns-winners": 76,
+    "no-way-is-doubt": 76,
+}
 
 #: The invariants that the rollout scenario checks.
 OF_ROLLOUTS = {f"I{number}" for number in (18, 19, 20, *range(24, 30), *range(34, 40))}
@@ -43,7 +57,7 @@ NEEDED_FAULTS = {
     "clash-ends-link": "collision",
     "slots-never-freed": "crash restore rollback revocation",
     "retired-keep-slots": "retirement",
-    "terms-unchecked": "void-since",
+    "terms-unchecked": "void-since restore",
 }
 
 
@@ -59,6 +73,10 @@ def test_planted_bug_is_detected_by_its_invariant(
     monkeypatch.setattr("tests.simulation.run.MOVING", float(invariant == "I23"))
     monkeypatch.setattr("tests.simulation.fleet.WITH_ROLLOUTS", 0.0)
     monkeypatch.setattr("tests.simulation.fleet.SIZES", (3, 4, 4, 5))
+    if name == "terms-unchecked":
+        # Only a transfer that depends on a missing transfer has to wait.
+        monkeypatch.setattr("tests.simulation.mix.MAX_TRANSFERS", 60)
+        monkeypatch.setattr("tests.simulation.fleet._random_tree", lambda _: [0, 0, 1, 2])
     if invariant == "I28":
         monkeypatch.setattr("tests.simulation.rollouts.play.WITH_JOB", 1.0)
     if invariant == "I37":
