@@ -148,7 +148,7 @@ def _check_level(fleet: Fleet, states: dict[str, FederationState]) -> None:
                     continue  # The events depend on a voided grant, and I16 requires their report.
                 forged = stream in fleet.history.forged
                 _fail(
-                    "I11" if forged else "I15",
+                    "I11" if forged else "I21" if stream.domain in SHARED_IDS else "I15",
                     f"{controller.name} holds back {stream} at {held.applied} of {due}: "
                     f"{held.waiting_reason}",
                 )

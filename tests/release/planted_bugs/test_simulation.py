@@ -27,11 +27,12 @@ FIRST_SEEDS = {
     "own-future-stands": 41,
     "old-keys-good": 10,
     "detours-open": 10,
+    "parents-uncompared": 74,
     "old-versions-return": 15,
     "nodes-fall-to-winner": 36,
     "late-zones-not-retired": 14,
-    "strategy-turns-winners": 76,
-    "no-way-is-doubt": 76,
+    "strategy-turns-winners": 119,
+    "no-way-is-doubt": 86,
 }
 
 #: The invariants that the rollout scenario checks.
