@@ -325,7 +325,7 @@ PLANTED: dict[str, PlantedBug] = {
         "I11", receipt_module, "_is_outside_peer_subtree", _always(False), "versions-refused"
     ),
     "refused-takes-place": PlantedBug(
-        "I11", receipt_module, "_permanent_rejection_reason", _always(""), "versions-refused"
+        "I10", receipt_module, "_permanent_rejection_reason", _always(""), "versions-refused"
     ),
     "audit-lost": PlantedBug("I12", clients_module, "write_audit", _audit_only_here),
     "not-reappended": PlantedBug("I16", Proposal, "reappend", _always(None)),
