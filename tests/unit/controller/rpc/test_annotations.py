@@ -83,6 +83,7 @@ def minimal_request(method: str, names: dict[str, str]) -> Any:
         "group_by": "version",
         "method": "souverix.v1.NodeService/GetNode",
         "node": "n1",
+        "peer": "zone",
         "purl": "pkg:pypi/requests",
         "spec": {"action": {"ping": {}}},
         "start_time": utc_now() - timedelta(seconds=10),

@@ -5,6 +5,7 @@ from collections import Counter
 
 import pytest
 
+from controller.eventlog.encoding import CHECKSUM_BYTES
 from controller.eventlog.port import EMPTY_HASH, Head
 from federation.events.codec import ASPECTS
 from souverix.internal.v1 import event_pb2
@@ -52,6 +53,6 @@ def commits_of(zone: MemoryController, count: int) -> list[event_pb2.Commit]:
     head = Head(zone.state.next_offset, EMPTY_HASH, bytes(16))
     writer = zone_log.ZoneLogWriter(zone.state, head, zone.identity, zone.signer)
     return [
-        event_pb2.Commit.FromString(stored[len(EMPTY_HASH) :])
+        event_pb2.Commit.FromString(stored[len(EMPTY_HASH) : -CHECKSUM_BYTES])
         for _, stored in writer.commits(facts(count))
     ]
