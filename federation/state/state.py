@@ -9,6 +9,7 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
+from copy import deepcopy
 
 from federation.errors import CorruptLog
 from federation.events.aspects import (
@@ -26,6 +27,7 @@ from federation.events.aspects import (
     RETIREMENT,
     ROOT_SUCCESSION,
     RUN_DECISION,
+    STREAM_SEALED,
 )
 from federation.events.chain import Verifier, chain_start
 from federation.events.codec import EventDecoder, Write, stream_from_message
@@ -575,6 +577,10 @@ class FederationState:
         needs_check = aspect in BATCH_DECISION_ASPECTS and not precedes_domain
         if needs_check and check_granting_write(stream, write, self.keys, self.authority):
             return
+        if aspect == STREAM_SEALED and body.deferred_by not in ("", stream.origin.controller):
+            # A writer cannot make another controller sign the cut, which would outlast the writer's own revocation.
+            body = deepcopy(body)
+            body.deferred_by = stream.origin.controller
         self.validity.add_invalidation(aspect, body)
         if aspect == RUN_DECISION and body.decision == controller_pb2.BATCH_DECISION_DISCARD:
             self.evidence.discard(decision_stream(body), body.chain_hash)

@@ -108,6 +108,20 @@ def test_a_deferred_revocation_may_overtake_the_events_that_its_author_has(tree:
     assert list(root.state.iter_subjects("zone", "policies"))
 
 
+def test_a_region_cannot_make_the_root_sign_a_revocation(tree: Tree) -> None:
+    root, region, zone = tree
+    revocation = decide_revocation(region.state, zone.name, "zone", "forged", is_recovering=True)
+    revocation.deferred_by = root.name
+    key = "zone", "controllers/zone-control", STREAM_SEALED
+    region.submit(lambda p: p.write(*key, revocation, principal="user:test"))
+
+    root.receive_from(region)
+
+    for state in (root.state, root.replayed()):
+        assert not deferred_revocations.list_own_deferred(state)
+    assert deferred_revocations.list_own_deferred(region.state)
+
+
 def test_a_replacement_waits_for_the_parents_events_and_keeps_its_new_key(tree: Tree) -> None:
     root, region, zone = tree
     zone.write_policy("zone", "v1")
