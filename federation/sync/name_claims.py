@@ -47,6 +47,8 @@ def receive_on_link(
     if run.arrivals and (scope.peer_role is PeerRole.CHILD or run.ByteSize() > MAX_RUN_BYTES):
         # A compromised child could backdate its events to protect them from a revocation.
         run.ClearField("arrivals")
+    if _is_unverifiable_return(scope, stream, run):
+        return Receipt.KEY_AWAITED
     if stream.domain == scope.child_domain or stream.domain in scope.ancestors:
         return proposal.receive(scope.peer, run, verification)
     if _has_collision_record(proposal, scope, stream.domain):
@@ -67,6 +69,20 @@ def receive_on_link(
         # Apply these claims before checking those of any other peer.
         proposal.close()
     return proposal.receive(scope.peer, run, verification)
+
+
+def _is_unverifiable_return(scope: LinkScope, stream: StreamId, run: event_pb2.Run) -> bool:
+    """Returns whether a child that has no key grant is returning an ancestor's events under an unknown key.
+
+    A forged run would take the place of the genuine events. `Proposal.receive` knows children only by their grants.
+    """
+    keys, writer = scope.state.keys, stream.origin.controller
+    return (
+        scope.peer_role is PeerRole.CHILD
+        and not keys.list_granted_domains(scope.peer)
+        and writer in scope.table.list_upstream_controllers(scope.own_controller)
+        and not keys.has_key(writer, run.seal.key_id)
+    )
 
 
 def _has_valid_ids(stream: StreamId) -> bool:

@@ -157,3 +157,19 @@ def test_a_child_cannot_backdate_the_arrival_of_its_events(tree: Tree) -> None:
 
     assert root.submit(lambda p: receive_on_link(p, scope, run)) is Receipt.ACCEPTED
     assert not root.commits[-1].runs[0].arrivals
+
+
+@pytest.mark.parametrize("child", ["zone", "keyless"])
+def test_a_child_cannot_block_an_ancestors_stream_with_a_forged_run(tree: Tree, child: str) -> None:
+    root, region, _ = tree
+    root.write_policy(ROOT, "v1")
+    [run] = root.commits[-1].runs
+    scope = LinkScope(
+        region.state, "region", region.name, PeerRole.CHILD, f"{child}-control", child
+    )
+
+    run.seal.key_id = Ed25519Signer.generate().key_id
+    assert region.submit(lambda p: receive_on_link(p, scope, run)) is Receipt.KEY_AWAITED
+
+    run.seal.key_id = root.signer.key_id
+    assert region.submit(lambda p: receive_on_link(p, scope, run)) is Receipt.ACCEPTED
