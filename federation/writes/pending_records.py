@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import chain
 
-from federation.events.aspects import CONFIRMATION, DROPPED_EVENTS
+from federation.events.aspects import CONFIRMATION, DROPPED_EVENTS, KEY_GRANT
 from federation.events.clock import MAX_AHEAD_MS, ms_to_hlc
 from federation.events.identifiers import Key, Origin, StreamId
 from federation.state.conflicts import UnrecordedConflict
@@ -96,10 +96,27 @@ def _find_record_domain(
             if write.origin.controller == state.controller
         ),
         [record.domain],
-        (state.keys.find_domain(event.controller) or "" for event in record.events),
+        (state.keys.find_domain(writer) or "" for writer in _iter_writers(state, record)),
     )
     is_within = state.authority.is_within
     return next((domain for domain in candidates if is_within(domain, own_domain)), own_domain)
+
+
+def _iter_writers(state: FederationState, record: facts_pb2.DroppedEvents) -> Iterator[str]:
+    """Yields the writers of a record's events, and then the controllers that wrote their voided key grants."""
+    writers = list(dict.fromkeys(event.controller for event in record.events))
+    yield from writers
+    if not (writers and state.voided.grants):
+        return
+    grantors = {
+        event.subject: event.controller
+        for event in chain.from_iterable(state.voided.events.missing.values())
+        if event.aspect == KEY_GRANT
+    }
+    for writer in writers:
+        grantor = writer
+        while grantor := grantors.pop(f"controllers/{grantor}", ""):
+            yield grantor
 
 
 def find_pending_timestamp_caps(

@@ -56,6 +56,8 @@ def test_an_honest_zone_is_reported_until_it_is_registered_again(tree: Tree) -> 
 
     root.expel(region.name, {})
     assert reported_requests(root) == {"honest", "indirect"}
+    # A record in the root domain would be replicated to all other regions.
+    assert {key.domain for key, _ in iter_pending_drop_records(root.state, ROOT)} == {"region"}
 
     root.declare("zone", "region", zone)
     assert not reported_requests(root)
