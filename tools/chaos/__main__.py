@@ -16,7 +16,16 @@ import click
 from souverix.client import ClientError
 from tools.chaos import checker
 from tools.chaos.cluster import Cluster
-from tools.chaos.history import Certified, Event, Executed, History, Injected, select
+from tools.chaos.history import (
+    Certified,
+    Contested,
+    Event,
+    Executed,
+    History,
+    Imported,
+    Injected,
+    select,
+)
 from tools.chaos.run import Run
 
 #: The properties that the bugs in `tools.chaos.planted` violate.
@@ -76,6 +85,8 @@ def _print_verdict(
     certificates = select(events, Certified)
     totals = [
         *(f"{count} {kind}s" for kind, count in sorted(faults.items())),
+        f"{len(select(events, Contested))} conflicts",
+        f"{len(select(events, Imported))} bundles",
         f"{len(select(events, Executed))} command executions",
         f"{len(certificates) - len(set(certificates))} certificate renewals",
     ]

@@ -9,17 +9,21 @@ from tools.chaos.history import (
     BackupStarted,
     Certified,
     Completed,
+    Contested,
     Elected,
     Event,
     Executed,
     FaultKind,
+    Imported,
     Injected,
     Invoked,
     Outcome,
     Restored,
+    Revoked,
     Snapshot,
     select,
 )
+from tools.chaos.schedule import ETCD_MEMBERS, REGION, SITE
 
 #: The least number of acknowledged policies, and of executed commands, for each client that sends them.
 MIN_POLICIES = 10
@@ -80,6 +84,41 @@ def miscounted_commands(events: Sequence[Event]) -> Iterator[str]:
                 yield f"{key} never ran, but {snapshot.replica} shows it as succeeded"
 
 
+def mishandled_conflicts(events: Sequence[Event]) -> Iterator[str]:
+    """Every replica has recorded both sides of every conflict, and has the version that the operator chose."""
+    for snapshot in select(events, Snapshot):
+        for conflict in select(events, Contested):
+            recorded = snapshot.conflicts.get(conflict.key, ())
+            if recorded != conflict.versions:
+                yield f"{snapshot.replica} has recorded the versions {recorded} of {conflict.key}"
+            version = snapshot.policies.get(conflict.key, "").partition(" ")[0]
+            if version != conflict.chosen:
+                yield f"{conflict.key} is {version!r} on {snapshot.replica}, not {conflict.chosen!r}"
+
+
+def incomplete_bundles(events: Sequence[Event]) -> Iterator[str]:
+    """After a successful import, the recipient has every policy that the exporter had for it."""
+    for bundle in select(events, Imported):
+        if bundle.missing:
+            yield f"{bundle.domain} lacks {', '.join(bundle.missing)} after an import"
+
+
+def broken_revocations(events: Sequence[Event]) -> Iterator[str]:
+    """The site's ancestors report its revocation, keep its earlier writes, and have none of its later writes."""
+    for revocation in select(events, Revoked):
+        for snapshot in select(events, Snapshot):
+            if snapshot.site_policies is None:
+                continue
+            if snapshot.site_policies != revocation.valid:
+                yield f"{snapshot.replica} has {snapshot.site_policies} instead of {revocation.valid}"
+            if not any(_is_site_revocation(*alert) for alert in snapshot.alerts):
+                yield f"{snapshot.replica} does not report the revocation"
+
+
+def _is_site_revocation(kind: str, cause: str) -> bool:
+    return kind == "CONTROLLER_REVOKED" and cause.startswith(f"controllers/{SITE}-control:")
+
+
 def divergences(events: Sequence[Event]) -> Iterator[str]:
     """All replicas of all levels hold the same policies, commands and streams, and all commands have finished."""
     states = {
@@ -98,21 +137,31 @@ def divergences(events: Sequence[Event]) -> Iterator[str]:
 
 
 def open_alerts(events: Sequence[Event]) -> Iterator[str]:
-    """No replica reports a current problem."""
+    """No replica reports a current problem, except for the revoked site."""
     for snapshot in select(events, Snapshot):
         for kind, cause in snapshot.alerts:
-            if kind not in HISTORICAL_ALERTS:
+            if kind not in HISTORICAL_ALERTS and not _is_site_revocation(kind, cause):
                 yield f"{snapshot.replica} reports {kind}: {cause}"
 
 
 def missing_faults(events: Sequence[Event]) -> Iterator[str]:
-    """Every kind of fault has been injected, the leader has changed, and a controller has been restored."""
-    injected = {fault.kind for fault in select(events, Injected)}
+    """Every kind of fault has been injected, and every other disruption has happened."""
+    injected = {
+        fault.kind for fault in select(events, Injected) if fault.target not in ETCD_MEMBERS
+    }
     yield from (f"no {kind}" for kind in FaultKind if kind not in injected)
     if len(set(select(events, Elected))) < 2:
         yield "no failover"
-    if not select(events, Restored):
-        yield "no restore"
+    if not any(fault.target in ETCD_MEMBERS for fault in select(events, Injected)):
+        yield "no fault of an etcd member"
+    if len(select(events, Restored)) < 2:
+        yield "fewer than two restores"
+    if not select(events, Contested):
+        yield "no conflict"
+    if not select(events, Revoked):
+        yield "no revocation"
+    importers = {bundle.domain for bundle in select(events, Imported)}
+    yield from (f"no bundle for {domain}" for domain in (REGION, SITE) if domain not in importers)
 
 
 def missing_work(events: Sequence[Event]) -> Iterator[str]:
@@ -154,6 +203,9 @@ PROPERTIES: Mapping[Property, str] = {
     lost_writes: "no acknowledged write is lost",
     phantom_writes: "no failed write takes effect",
     miscounted_commands: "no at-most-once command runs twice",
+    mishandled_conflicts: "conflicts are recorded and resolved everywhere",
+    incomplete_bundles: "bundles are complete",
+    broken_revocations: "the revocation holds, and voids no earlier write",
     divergences: "all levels converge",
     open_alerts: "alerts clear",
     missing_faults: "every kind of fault happened",

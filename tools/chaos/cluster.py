@@ -1,19 +1,20 @@
-"""The federation under test: three levels with one node each, and a proxy on every link."""
+"""The federation under test: three levels with one node each, an air-gapped site, and a proxy on every link."""
 
 from __future__ import annotations
 
 import json
 import shutil
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
+from typing import Any, Protocol, TypeVar
 
 import tomlkit
 
 from souverix.client import Client
 from souverix.trust.identity import Kind
-from tools.chaos.schedule import DOMAINS, ETCD, NODES, REGION, ROOT, ZONE
+from tools.chaos.schedule import DOMAINS, ETCD_MEMBERS, NODES, REGION, ROOT, SITE, ZONE
 from tools.lab.clients import STEADY_LEASE_TTL_S
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
@@ -24,7 +25,12 @@ PLANS = (
     DomainPlan(REGION, ROOT, kind="region", level="regional", replicas=3),
     DomainPlan(ZONE, REGION, log="sqlite"),
 )
-#: The domain and number of each replica, by process name.
+SITE_PLAN = DomainPlan(
+    SITE, REGION, level="autonomous", sync_mode="manual", air_gapped=True, log="sqlite"
+)
+#: The name of each etcd member, by process name.
+_MEMBERS = {name: name.removesuffix("/etcd") for name in ETCD_MEMBERS}
+#: The domain and number of each connected replica, by process name.
 REPLICAS = {
     f"{plan.domain}/r{number}": (plan.domain, number)
     for plan in PLANS
@@ -38,6 +44,15 @@ SCRIPT = '#!/bin/sh\necho "$1" >> "$0.log"\nsleep 2\n'
 
 #: The limit for every wait. It only ends a run that is stuck, so it is far above what a busy machine needs.
 PATIENCE_S = 300.0
+
+T = TypeVar("T")
+
+
+class Retry(Protocol):
+    """Repeats an attempt that raises `AssertionError` or `ApiError`, for up to `PATIENCE_S`."""
+
+    def __call__(self, attempt: Callable[[], T]) -> T:
+        """Returns the result of the first successful attempt."""
 
 
 def command_key(node: str, number: int) -> str:
@@ -55,7 +70,7 @@ class Cluster:
 
     def __init__(self, directory: Path, *, planted: bool) -> None:
         self.federation = LocalFederation(
-            directory, PLANS, lease_ttl_s=STEADY_LEASE_TTL_S, heartbeat_interval_s=5
+            directory, (*PLANS, SITE_PLAN), lease_ttl_s=STEADY_LEASE_TTL_S, heartbeat_interval_s=5
         )
         #: The proxies of each link, by the name of the side that dials.
         self.links: dict[str, list[LinkProxy]] = {}
@@ -77,7 +92,11 @@ class Cluster:
             self._script.write_text(SCRIPT)
             self._script.chmod(0o755)
             self._script.with_suffix(".log").touch()
-            self.start(ETCD)
+            federation.etcd_addresses[REGION] = list(
+                map(federation.etcd_endpoint, _MEMBERS.values())
+            )
+            for member in ETCD_MEMBERS:
+                self.start(member)
             for plan in PLANS:
                 domain = plan.domain
                 federation.configure(
@@ -90,12 +109,15 @@ class Cluster:
                 for name, number in replicas_of(domain).items():
                     federation.install(domain, number)
                     if plan.log == "etcd":
-                        endpoints = link(name, [federation.etcd_endpoint(domain)])
+                        endpoints = link(name, federation.etcd_addresses[domain])
+                        for member, proxy in zip(ETCD_MEMBERS, self.links[name], strict=True):
+                            self.links.setdefault(member, []).append(proxy)
                         federation.configure_replica(
                             domain, number, f"log.endpoints = {json.dumps(endpoints)}"
                         )
                     self.start(name)
                     federation.wait_for_authority(domain, PATIENCE_S, number)
+            federation.start_controller(SITE)
             for domain, node in NODES.items():
                 link(f"agent/{node}", federation.addresses(domain))
                 self.start(f"agent/{node}")
@@ -103,8 +125,8 @@ class Cluster:
 
     def start(self, name: str) -> None:
         """Starts or restarts a process, without waiting for it."""
-        if name == ETCD:
-            self.federation.start_etcd(REGION)
+        if name in ETCD_MEMBERS:
+            self.federation.start_etcd_member(_MEMBERS[name], list(_MEMBERS.values()))
         elif name in REPLICAS:
             self.federation.start_controller(*REPLICAS[name], module=self._controller_module)
         else:
@@ -131,10 +153,15 @@ class Cluster:
         address = self.federation.address(domain, number)
         return Client(replace(self.federation.context(domain), server=address, retry_for_s=0))
 
-    def ctl(self, domain: str, *arguments: str) -> None:
+    def call(self, domain: str, request: Any) -> Any:
+        """Sends a request to a domain's controller as an administrator. Raises `ApiError`."""
+        with self.federation.client(domain) as client:
+            return client.call(request)
+
+    def ctl(self, domain: str, *arguments: str, timeout_s: int = 60) -> None:
         """Runs `souverixctl` as an administrator. Raises `AssertionError` if it fails."""
         context = self.federation.context(domain)
-        options = (f"--server={context.server}", f"--tls={context.tls}", "--timeout=60s")
+        options = (f"--server={context.server}", f"--tls={context.tls}", f"--timeout={timeout_s}s")
         self.federation.run("operator", "souverix.cli.main", *options, *arguments)
 
     def certificate_directories(self) -> dict[str, Path]:
@@ -162,7 +189,8 @@ class Cluster:
             name: federation.data_dir(domain, n) for name, n in replicas_of(domain).items()
         }
         if domain == REGION:
-            directories[ETCD] = federation.directory / f"{domain}-etcd"
+            for name, member in _MEMBERS.items():
+                directories[name] = federation.directory / f"{member}-etcd"
         for name in directories:
             federation.processes.pop(name).kill()
         for directory in directories.values():
@@ -172,7 +200,8 @@ class Cluster:
         """Restores the backup on every replica of a destroyed domain, without starting them."""
         federation = self.federation
         if domain == REGION:
-            self.start(ETCD)
+            for member in ETCD_MEMBERS:
+                self.start(member)
         for number in replicas_of(domain).values():
             federation.run(
                 *("operator", "controller.main", "restore", str(self._backup)),

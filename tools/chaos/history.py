@@ -6,7 +6,7 @@ import enum
 import json
 import threading
 from collections.abc import Iterable, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TypeVar
@@ -21,7 +21,7 @@ class Outcome(enum.StrEnum):
 
 
 class FaultKind(enum.StrEnum):
-    """The faults that every run must include, in addition to a restore."""
+    """The faults that every run must include, in addition to the restores and the revocation."""
 
     KILL = enum.auto()
     PAUSE = enum.auto()
@@ -84,7 +84,7 @@ class Certified:
 
 @dataclass(frozen=True, slots=True)
 class BackupStarted:
-    """The backup for the restore is about to be taken."""
+    """The backup for both restores is about to be taken."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,11 +97,38 @@ class Restored:
 
 
 @dataclass(frozen=True, slots=True)
+class Contested:
+    """Two partitioned controllers have acknowledged different versions of a policy."""
+
+    key: str
+    versions: tuple[str, ...]
+    #: The version with which the operator resolves the conflict at the end of the run.
+    chosen: str
+
+
+@dataclass(frozen=True, slots=True)
+class Imported:
+    """A controller has reported a successful bundle import."""
+
+    domain: str
+    #: The policies that the exporter had before the export, and that the importer still lacks.
+    missing: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Revoked:
+    """The air-gapped site's controller has been revoked."""
+
+    #: The site's policies that the region had imported by then.
+    valid: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class Snapshot:
     """The state of one replica at the end of the run."""
 
     replica: str
-    #: The content of each policy, by key.
+    #: The version and etag of each policy, by key.
     policies: Mapping[str, str]
     #: The delivery state of each command, by key.
     commands: Mapping[str, str]
@@ -109,6 +136,10 @@ class Snapshot:
     streams: Mapping[str, str]
     #: The kind and cause of each open attention item.
     alerts: tuple[tuple[str, str], ...] = ()
+    #: The sorted versions in each policy's conflict records, by key.
+    conflicts: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    #: The sorted keys of the air-gapped site's policies, or None if the replica does not replicate the site.
+    site_policies: tuple[str, ...] | None = None
 
     @property
     def keys(self) -> set[str]:
@@ -126,6 +157,9 @@ Event = (
     | Certified
     | BackupStarted
     | Restored
+    | Contested
+    | Imported
+    | Revoked
     | Snapshot
 )
 E = TypeVar("E", bound=Event)

@@ -3,15 +3,26 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Container
 from contextlib import suppress
+from dataclasses import replace
 from datetime import datetime
 
+from souverix.client import Client
 from souverix.trust.ca import issue_time
 from souverix.trust.errors import FilesUnusable
 from souverix.trust.files import TrustFiles
-from souverix.v1 import attention_pb2, command_pb2, controller_pb2, policy_pb2, stream_pb2
-from tools.chaos.cluster import Cluster
+from souverix.v1 import (
+    attention_pb2,
+    command_pb2,
+    conflict_pb2,
+    controller_pb2,
+    policy_pb2,
+    stream_pb2,
+)
+from tools.chaos.cluster import Cluster, replicas_of
 from tools.chaos.history import Certified, Executed, History, Snapshot
+from tools.chaos.schedule import ROOT, SITE, ZONE
 from tools.lab.clients import lane_of
 
 #: Audit streams are not sent downstream, and telemetry streams never stop growing.
@@ -25,6 +36,8 @@ def snapshot(cluster: Cluster, replica: str) -> Snapshot:
         policies = client.fetch_all(policy_pb2.ListPoliciesRequest()).policies
         commands = client.fetch_all(command_pb2.ListCommandsRequest()).commands
         attention = client.fetch_all(attention_pb2.ListAttentionItemsRequest())
+        conflicts = client.fetch_all(conflict_pb2.ListConflictsRequest()).conflicts
+    site_policies = tuple(sorted(each.id for each in policies if each.domain == SITE))
     alerts = [
         (
             attention_pb2.AttentionKind.Name(item.kind).removeprefix("ATTENTION_KIND_"),
@@ -36,15 +49,38 @@ def snapshot(cluster: Cluster, replica: str) -> Snapshot:
         alerts.append(("UNKNOWN", "the attention queue is incomplete"))
     return Snapshot(
         replica,
-        policies={each.id: f"{each.spec.version} {each.etag}" for each in policies},
+        policies={
+            each.id: f"{each.spec.version} {each.etag}" for each in policies if each.domain != SITE
+        },
         commands={each.action.run_script.script: _delivery_state(each) for each in commands},
         streams={
             _stream_name(each): f"{each.applied} {each.chain_hash}"
             for each in streams
-            if each.stream.lane in SHARED_LANES
+            if each.stream.lane in SHARED_LANES and each.stream.domain != SITE
         },
         alerts=tuple(alerts),
+        conflicts={
+            each.resource.rpartition("/")[2]: tuple(
+                sorted(write.value.fields["version"].string_value for write in each.values)
+            )
+            for each in conflicts
+        },
+        site_policies=None if replica in replicas_of(ZONE) else site_policies,
     )
+
+
+def list_policies(
+    cluster: Cluster, controller_domain: str, domains: Container[str]
+) -> tuple[str, ...]:
+    """Returns the sorted keys of the policies in `domains` that any replica of a controller has. Raises `ApiError`."""
+    keys: set[str] = set()
+    # The site's own administrator cannot list the policies of its ancestors.
+    context = cluster.federation.context(controller_domain, of=ROOT)
+    for address in context.addresses():
+        with Client(replace(context, server=address, retry_for_s=0)) as client:
+            policies = client.fetch_all(policy_pb2.ListPoliciesRequest()).policies
+        keys.update(each.id for each in policies if each.domain in domains)
+    return tuple(sorted(keys))
 
 
 def _stream_name(status: controller_pb2.StreamStatus) -> str:

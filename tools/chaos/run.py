@@ -1,4 +1,4 @@
-"""One chaos run: inject faults under load, restore a parent, stop the load, and record the final state.
+"""One chaos run: inject faults under load, restore a parent twice, stop the load, and record the final state.
 
 The run advances on conditions. A slow machine completes fewer steps in the same time, but never fewer than the checker
 requires.
@@ -6,6 +6,7 @@ requires.
 
 from __future__ import annotations
 
+import itertools
 import os
 import textwrap
 import threading
@@ -20,7 +21,9 @@ from typing import TypeVar
 from souverix.client import ApiError
 from souverix.v1 import controller_pb2
 from tools.chaos import checker, schedule, workload
+from tools.chaos.air_gap import AirGap
 from tools.chaos.cluster import PATIENCE_S, REPLICAS, Cluster, replicas_of
+from tools.chaos.conflicts import create_conflict, resolve_conflicts
 from tools.chaos.history import (
     BackupStarted,
     Completed,
@@ -36,7 +39,7 @@ from tools.chaos.history import (
     select,
 )
 from tools.chaos.observation import snapshot, watch_disks
-from tools.chaos.schedule import DOMAINS, LEADER, NODES, REGION, ROOT, STANDBY, ZONE
+from tools.chaos.schedule import DOMAINS, LEADER, NODES, REGION, ROOT, SITE, STANDBY, ZONE
 from tools.lab.link_proxy import LinkProxy
 
 T = TypeVar("T")
@@ -54,6 +57,7 @@ class Run:
     def __init__(self, cluster: Cluster, history: History, seed: int, duration_s: float) -> None:
         self._cluster = cluster
         self._history = history
+        self._air_gap = AirGap(cluster, history, self._retry)
         self._seed = seed
         self._duration_s = duration_s
         self._started_s = time.monotonic()
@@ -93,16 +97,34 @@ class Run:
     def _inject_faults(self) -> None:
         end_s = time.monotonic() + self._duration_s
         steps, domain = schedule.steps(self._seed), schedule.restored_domain(self._seed)
-        # A step takes about 20 seconds, so the restore comes after a third of a long run.
-        for _ in range(max(schedule.OPENING_STEPS, int(self._duration_s / 60)) - 1):
-            self._apply(next(steps))
+        air_gap, recipients = self._air_gap, itertools.cycle((REGION, SITE))
+
+        def run_step() -> None:
+            """Injects faults while a conflict is being replicated, and a bundle is being imported."""
+            bundle = air_gap.export(next(recipients))
+            create_conflict(self._cluster, self._history, self._retry)
+            with self._background(lambda _: air_gap.try_import(bundle)):
+                self._apply(next(steps))
+            air_gap.deliver(bundle)
+
+        air_gap.deliver(air_gap.export(SITE))
+        # A step takes about 30 seconds, so the first restore comes after a quarter of a long run.
+        for _ in range(max(schedule.OPENING_STEPS, int(self._duration_s / 120)) - 1):
+            run_step()
         self._report(f"back up {domain}")
         self._history.record(BackupStarted())
         self._retry(partial(self._cluster.back_up, domain))
-        self._apply(next(steps))
+        run_step()
         self._restore(domain)
+        while time.monotonic() < end_s - self._duration_s / 3:
+            run_step()
+        self._report(f"revoke {SITE}")
+        air_gap.revoke()
+        self._restore(domain)  # The backup predates both the first restore and the revocation.
         while time.monotonic() < end_s:
             self._apply(next(steps))
+        self._report("resolve the conflicts")
+        self._retry(partial(resolve_conflicts, self._cluster, self._history))
 
     def _apply(self, step: schedule.Step) -> None:
         leader = self._leader(replicas_of(REGION))
@@ -114,7 +136,8 @@ class Run:
                 role = f" ({fault.target})" if fault.target in roles else ""
                 mode = f": {step.partition_mode}" if fault.kind is FaultKind.PARTITION else ""
                 self._report(f"{fault.kind} {target}{role}{mode}")
-                self._inject(fault.kind, target, step.partition_mode, undo)
+                for name in schedule.expand(target):
+                    self._inject(fault.kind, name, step.partition_mode, undo)
             time.sleep(step.duration_s)
             if step.awaits_failover:
                 self._leader(standbys)
@@ -160,6 +183,7 @@ class Run:
         if domain == ROOT:
             self._confirm_membership()
         self._await_recovery()
+        self._air_gap.resync()
 
     def _confirm_membership(self) -> None:
         """Responds to the restored root's alert as an operator would."""

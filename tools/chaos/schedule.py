@@ -9,16 +9,21 @@ from dataclasses import dataclass
 from tools.chaos.history import FaultKind
 
 ROOT, REGION, ZONE = DOMAINS = ("global", "region", "zone")
+#: An air-gapped child of the region.
+SITE = "site"
 #: The node of each domain.
 NODES = {domain: f"{domain}-node" for domain in DOMAINS}
 
 #: Roles among the region's replicas. They are resolved to a process when a step starts.
 LEADER, STANDBY = "leader", "standby"
+#: The members of the region's etcd cluster, and the target that stands for all of them.
+ETCD_MEMBERS = tuple(f"{REGION}-m{number}/etcd" for number in (1, 2, 3))
 ETCD = f"{REGION}/etcd"
 AGENTS = tuple(f"agent/{node}" for node in NODES.values())
-PROCESSES = (LEADER, STANDBY, ETCD, f"{ROOT}/r1", f"{ZONE}/r1", *AGENTS)
+PROCESSES = (LEADER, STANDBY, ETCD, *ETCD_MEMBERS, f"{ROOT}/r1", f"{ZONE}/r1", *AGENTS)
 #: A link is named after the side that dials: a replica its etcd, a child its parent, or an agent its controller.
-LINKS = (LEADER, STANDBY, REGION, ZONE, *AGENTS)
+#: The partition of an etcd member separates it from the replicas, but not from the other members.
+LINKS = (LEADER, STANDBY, REGION, ZONE, *AGENTS, *ETCD_MEMBERS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,10 +65,11 @@ def steps(seed: int) -> Iterator[Step]:
             Fault(FaultKind.PARTITION, ZONE),
             Fault(FaultKind.PAUSE, f"{ROOT}/r1"),
         ),
+        map(Fault, rng.sample(list(FaultKind), OPENING_STEPS), ETCD_MEMBERS),
         strict=True,
     )
-    for kind, other in opening:
-        yield step(Fault(kind, LEADER), other, awaits_failover=True)
+    for kind, other, member_fault in opening:
+        yield step(Fault(kind, LEADER), other, member_fault, awaits_failover=True)
 
     faults = [
         Fault(kind, target)
@@ -74,11 +80,16 @@ def steps(seed: int) -> Iterator[Step]:
         deck = rng.sample(faults, len(faults))
         while deck:
             hand = [deck.pop()]
-            if deck and deck[-1].target != hand[0].target:
+            if deck and not {*expand(deck[-1].target)} & {*expand(hand[0].target)}:
                 hand.append(deck.pop())
             yield step(*hand)
 
 
+def expand(target: str) -> tuple[str, ...]:
+    """Returns the individual targets that a fault's target stands for."""
+    return ETCD_MEMBERS if target == ETCD else (target,)
+
+
 def restored_domain(seed: int) -> str:
-    """Returns the parent that is restored: the root for odd seeds, and the region for even ones."""
+    """Returns the parent that is restored twice: the root for odd seeds, and the region for even ones."""
     return ROOT if seed % 2 else REGION

@@ -241,21 +241,26 @@ class LocalFederation(LocalLayout):
         """Starts a domain's etcd. Returns None if the domain does not use one, or others start it."""
         if self.plan(domain).log != "etcd" or domain in self.etcd_addresses:
             return None
-        client, peer = self.etcd_endpoint(domain), f"127.0.0.1:{self._port(f'{domain}/etcd-peer')}"
+        return self.start_etcd_member(domain, [domain])
+
+    def start_etcd_member(self, member: str, members: Sequence[str]) -> RunningProcess:
+        """Starts one of the `members` of an etcd cluster as process `MEMBER/etcd`, at `etcd_endpoint(member)`."""
+        peers = {name: f"127.0.0.1:{self._port(f'{name}/etcd-peer')}" for name in members}
+        client, peer = self.etcd_endpoint(member), peers[member]
         command = [
             find_program("etcd"),
-            "--name=local",
-            f"--data-dir={self.directory / (domain + '-etcd')}",
+            f"--name={member}",
+            f"--data-dir={self.directory / (member + '-etcd')}",
             f"--listen-client-urls=http://{client}",
             f"--advertise-client-urls=http://{client}",
             f"--listen-peer-urls=http://{peer}",
             f"--initial-advertise-peer-urls=http://{peer}",
-            f"--initial-cluster=local=http://{peer}",
+            "--initial-cluster=" + ",".join(f"{name}=http://{peers[name]}" for name in members),
             "--quota-backend-bytes=8589934592",
             "--auto-compaction-mode=revision",
             "--auto-compaction-retention=10000",
         ]
-        return self._start(f"{domain}/etcd", command)
+        return self._start(f"{member}/etcd", command)
 
     def start_controller(
         self, domain: str, replica: int = 1, module: str = "controller.main"

@@ -12,20 +12,35 @@ from tools.chaos.history import (
     BackupStarted,
     Certified,
     Completed,
+    Contested,
     Elected,
     Event,
     Executed,
     FaultKind,
+    Imported,
     Injected,
     Invoked,
     Outcome,
     Restored,
+    Revoked,
     Snapshot,
 )
+from tools.chaos.schedule import ETCD_MEMBERS, REGION, SITE
 
 POLICIES = {f"p{number}": "v1" for number in range(checker.MIN_POLICIES)}
 COMMANDS = {f"c{number}": "succeeded" for number in range(checker.MIN_COMMANDS)}
-ROOT = Snapshot("root", POLICIES, COMMANDS, {"control": "7 abc"})
+REVOKED_ALERT = ("CONTROLLER_REVOKED", "controllers/site-control: stolen")
+CONFLICT, REVOCATION = Contested("p1", ("v1", "v2"), "v1"), Revoked(("s1",))
+MEMBER_FAULT = Injected(FaultKind.KILL, ETCD_MEMBERS[0])
+ROOT = Snapshot(
+    "root",
+    POLICIES,
+    COMMANDS,
+    {"control": "7 abc"},
+    (REVOKED_ALERT,),
+    {"p1": ("v1", "v2")},
+    ("s1",),
+)
 ZONE = replace(ROOT, replica="zone")
 BACKUP, RESTORE = BackupStarted(), Restored("root", ())
 SENT, ACKNOWLEDGED = Invoked("x", "python"), Completed("x", Outcome.ACKNOWLEDGED, ("root",))
@@ -38,6 +53,7 @@ RUN: list[Event] = [
     *(Injected(kind, "r1") for kind in FaultKind),
     *[Certified("node")] * (checker.MIN_RENEWALS + 1),
     *(Elected("r1"), Elected("r1"), Elected("r2"), BACKUP, RESTORE),
+    *(MEMBER_FAULT, CONFLICT, Imported(REGION), Imported(SITE), REVOCATION, RESTORE),
 ]
 
 
@@ -123,16 +139,38 @@ def test_a_difference_between_replicas_is_found(difference: dict[str, Any]) -> N
     assert set(checker.check([*RUN, ROOT, replace(ZONE, **difference)])) == {checker.divergences}
 
 
+def test_a_dropped_side_or_a_lost_resolution_of_a_conflict_is_found() -> None:
+    assert set(verdict(conflicts={"p1": ("v1",)})) == {checker.mishandled_conflicts}
+    assert set(verdict(policies=POLICIES | {"p1": "v2"})) == {checker.mishandled_conflicts}
+
+
+def test_an_incomplete_bundle_is_found() -> None:
+    assert set(verdict(Imported(SITE, ("p0",)))) == {checker.incomplete_bundles}
+
+
+@pytest.mark.parametrize(
+    "state", [{"site_policies": ()}, {"site_policies": ("s1", "s2")}, {"alerts": ()}]
+)
+def test_a_revocation_that_voids_too_much_or_is_forgotten_is_found(state: dict[str, Any]) -> None:
+    assert set(verdict(**state)) == {checker.broken_revocations}
+
+
 def test_only_alerts_about_past_events_may_remain() -> None:
-    assert not verdict(alerts=(("LOG_ROLLED_BACK", "restored"),))
-    assert set(verdict(alerts=(("CONTROLLER_DISCONNECTED", "no link"),))) == {checker.open_alerts}
+    assert not verdict(alerts=(REVOKED_ALERT, ("LOG_ROLLED_BACK", "restored")))
+    assert set(verdict(alerts=(REVOKED_ALERT, ("CONTROLLER_DISCONNECTED", "no link")))) == {
+        checker.open_alerts
+    }
 
 
 @pytest.mark.parametrize(
     ("omitted", "message"),
     [
         *((Injected(kind, "r1"), f"no {kind}") for kind in FaultKind),
-        (RESTORE, "no restore"),
+        (RESTORE, "fewer than two restores"),
+        (MEMBER_FAULT, "no fault of an etcd member"),
+        (CONFLICT, "no conflict"),
+        (REVOCATION, "no revocation"),
+        (Imported(SITE), "no bundle for site"),
         (Elected("r2"), "no failover"),
         (Certified("node"), "node has 2 of 3 certificate renewals"),
         (replace(ACKNOWLEDGED, key="p0"), "python has 9 of 10 acknowledged policies"),
