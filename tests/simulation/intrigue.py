@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from federation.sync.arrivals import find_positions_before
-
 from controller.fleet.recovery import is_recovering
 from federation.events.aspects import STREAM_SEALED
 from federation.events.chain import extend_chain, seal
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Lane, Origin, StreamId
 from federation.state.state import FederationState
+from federation.sync.arrivals import find_positions_before
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import (
     build_revocation,
