@@ -6,6 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
+from controller.readmodel.store.connections import StoreFileCorrupt
 from controller.readmodel.store.store import Store
 from souverix.node.link.connection import LinkConnection
 from souverix.node.relay.server import RelayServer
@@ -28,12 +29,11 @@ def test_an_agent_exits_when_its_stream_writer_fails(fleet: Fleet) -> None:
         fleet.add_node("edge-1")
 
 
-def test_a_controller_exits_at_the_first_commit_after_its_store_writer_failed(fleet: Fleet) -> None:
-    with patch.object(Store, "_is_caught_up", side_effect=RuntimeError("broken")):
+def test_a_controller_exits_if_its_store_writer_fails_again_after_a_rebuild(fleet: Fleet) -> None:
+    with (
+        patch.object(Store, "_is_caught_up", side_effect=RuntimeError("broken")),
+        pytest.raises(StoreFileCorrupt, match="broken"),
+    ):
         fleet.advance(seconds=10)
-    assert "background task failed task=Store._run" in fleet.root.log
 
-    fleet.root.ctl("create node edge-1", code=None)
-
-    with pytest.raises(RuntimeError, match="broken"):
-        fleet.advance(seconds=10)
+    assert fleet.root.log.count("background task failed task=Store._run") == 2
