@@ -96,7 +96,8 @@ def test_a_merge_bug_is_reported_until_an_operator_replays_the_log(
     assert "policies/sip" in root.ctl("federation diff-state zone").out
 
     replay_s = time.time()
-    zone.ctl("federation replay-log")
+    assert "connect to it" in root.ctl("federation replay-log", zone.id, code=None).err
+    zone.ctl("federation replay-log", zone.id)
     fleet.advance(seconds=5)
     sync()
 
@@ -284,7 +285,7 @@ def test_a_new_bundle_discards_the_differences_of_the_previous_one(fleet: Fleet)
     with merge_bug(root.id):
         update_policy(zone, "zone/sip", "v2")
         sync()
-    root.ctl("federation replay-log")
+    root.ctl("federation replay-log", root.id)
     fleet.advance(seconds=5)
     zone.send_bundle(root)
     with merge_bug(zone.id):

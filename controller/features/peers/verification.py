@@ -61,8 +61,16 @@ class VerificationMethods(ServicePart):
     async def replay_log(
         self, request: controller_pb2.ReplayLogRequest, caller: Caller
     ) -> controller_pb2.ReplayLogResponse:
-        """Audits the request, and makes this replica rebuild its state. Raises `JournalClosed` on a standby."""
+        """Audits the request, and makes this replica rebuild its state.
+
+        Raises `InvalidField` if the request is for another controller, and `JournalClosed` on a standby.
+        """
         journal, identity = self._replica.journal(), self._replica.config.controller
+        if request.controller != identity.id:
+            raise InvalidField(
+                "controller",
+                f"must be {identity.id}, which received the request; to replay another controller's log, connect to it",
+            )
         record = caller.audit_record(
             "souverix.v1.ControllerService/ReplayLog",
             resource=f"controllers/{identity.id}",

@@ -43,6 +43,6 @@ def probe_state_mismatches(context: ProbeContext) -> Iterator[Condition]:
             Severity.CRITICAL,
             context.now_ms,
             f"{context.controller} and {peer} disagree about {names}: {cause}. Either side can be wrong; to "
-            "rebuild a controller's state from its own log, run `souverixctl federation replay-log` there",
+            "rebuild a controller's state from its own log, run `souverixctl federation replay-log ID` there",
             f"souverixctl federation diff-state {peer}",
         )

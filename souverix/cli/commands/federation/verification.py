@@ -76,16 +76,19 @@ def _show_diff(session: Session, peer: str, reply: controller_pb2.DiffStateRespo
 
 
 @click.command("replay-log", cls=Verb, short_help="Rebuild the leader's state from its own log.")
-def replay_log(session: Session) -> None:
+@click.argument("controller")
+def replay_log(session: Session, controller: str) -> None:
     """Discard the leader's derived state, and rebuild it from the controller's own event log.
 
     Use this command after a state mismatch. It changes no event, and copies nothing from a peer. The replica serves no
     requests until the replay has finished. A standby takes over in the meantime, if there is one.
 
+    CONTROLLER must be the ID of the controller that you are connected to.
+
     \b
-    souverixctl federation replay-log
+    souverixctl federation replay-log zone-a1-control
     """
-    reply = session.connection.call(controller_pb2.ReplayLogRequest())
+    reply = session.connection.call(controller_pb2.ReplayLogRequest(controller=controller))
     message = f"replica {reply.replica} is replaying {format_count(reply.commit_count, 'commit')}"
     present(
         session, reply, lambda: session.output.line(message, "next: souverixctl get controllers")

@@ -345,7 +345,7 @@ async def test_each_write_has_a_complete_entry(tmp_path: Path, builder: CryptoSi
         await write_nodes(check, top)
         await write_resources(check, builder)
         await write_federation(check, top, federation)
-        await check("ReplayLog", "replay", "")
+        await check("ReplayLog", "replay", "", controller=top.state.controller)
     assert check.checked == WRITES - OF_MOVES - OF_REPLICAS - OF_CERTIFICATES
 
 
