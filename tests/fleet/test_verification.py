@@ -103,7 +103,7 @@ def test_a_merge_bug_is_reported_until_an_operator_replays_the_log(
 
     assert policies(zone, "global") == {"sip": "v2"}
     assert_both_verified(root, zone, since_s=replay_s)
-    assert len(audit_entries(root, "ReplayLog")) == 1
+    assert len(audit_entries(root, "ReplayLog", "zone")) == 1
 
 
 @both_transports
