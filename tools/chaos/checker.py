@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import pairwise
 
 from tools.chaos.history import (
     BackupStarted,
@@ -17,13 +18,14 @@ from tools.chaos.history import (
     Imported,
     Injected,
     Invoked,
+    LoadStopped,
     Outcome,
     Restored,
     Revoked,
     Snapshot,
     select,
 )
-from tools.chaos.schedule import ETCD_MEMBERS, REGION, SITE
+from tools.chaos.schedule import DOMAINS, ETCD_MEMBERS, REGION, SITE
 
 #: The least number of acknowledged policies, and of executed commands, for each client that sends them.
 MIN_POLICIES = 10
@@ -136,6 +138,24 @@ def divergences(events: Sequence[Event]) -> Iterator[str]:
             yield f"{key} is still {distinct.pop()}"
 
 
+def unverified_peers(events: Sequence[Event]) -> Iterator[str]:
+    """Both ends of every link have verified each other's state after the last write, and nobody reports a mismatch."""
+    snapshots = select(events, Snapshot)
+    for snapshot in snapshots:
+        for peer in snapshot.mismatched_peers:
+            yield f"{snapshot.replica} reports a state mismatch with {peer}"
+    verified = {
+        (snapshot.domain, peer)
+        for stop in select(events, LoadStopped)
+        for snapshot in snapshots
+        for peer, time_ms in snapshot.verified_ms.items()
+        if time_ms >= stop.time_ms
+    }
+    for domain, peer in (*pairwise(DOMAINS), *pairwise(reversed(DOMAINS))):
+        if (domain, peer) not in verified:
+            yield f"{domain} has not verified the state of {peer} since the last write"
+
+
 def open_alerts(events: Sequence[Event]) -> Iterator[str]:
     """No replica reports a current problem, except for the revoked site."""
     for snapshot in select(events, Snapshot):
@@ -207,6 +227,7 @@ PROPERTIES: Mapping[Property, str] = {
     incomplete_bundles: "bundles are complete",
     broken_revocations: "the revocation holds, and voids no earlier write",
     divergences: "all levels converge",
+    unverified_peers: "connected controllers verify each other's state",
     open_alerts: "alerts clear",
     missing_faults: "every kind of fault happened",
     missing_work: "enough operations and renewals succeeded",

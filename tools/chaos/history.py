@@ -124,6 +124,13 @@ class Revoked:
 
 
 @dataclass(frozen=True, slots=True)
+class LoadStopped:
+    """The clients' last write has returned, at a time in Unix milliseconds."""
+
+    time_ms: int
+
+
+@dataclass(frozen=True, slots=True)
 class Snapshot:
     """The state of one replica at the end of the run."""
 
@@ -140,6 +147,15 @@ class Snapshot:
     conflicts: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     #: The sorted keys of the air-gapped site's policies, or None if the replica does not replicate the site.
     site_policies: tuple[str, ...] | None = None
+    #: When each peer's state was last found to match, in Unix milliseconds, by domain. Only a leader compares state.
+    verified_ms: Mapping[str, int] = field(default_factory=dict)
+    #: The domains of the peers whose state differed at the last comparison.
+    mismatched_peers: tuple[str, ...] = ()
+
+    @property
+    def domain(self) -> str:
+        """The domain of the replica's controller."""
+        return self.replica.partition("/")[0]
 
     @property
     def keys(self) -> set[str]:
@@ -160,6 +176,7 @@ Event = (
     | Contested
     | Imported
     | Revoked
+    | LoadStopped
     | Snapshot
 )
 E = TypeVar("E", bound=Event)

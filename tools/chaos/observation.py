@@ -37,6 +37,7 @@ def snapshot(cluster: Cluster, replica: str) -> Snapshot:
         commands = client.fetch_all(command_pb2.ListCommandsRequest()).commands
         attention = client.fetch_all(attention_pb2.ListAttentionItemsRequest())
         conflicts = client.fetch_all(conflict_pb2.ListConflictsRequest()).conflicts
+        controllers = client.fetch_all(controller_pb2.ListControllersRequest()).controllers
     site_policies = tuple(sorted(each.id for each in policies if each.domain == SITE))
     alerts = [
         (
@@ -66,6 +67,12 @@ def snapshot(cluster: Cluster, replica: str) -> Snapshot:
             for each in conflicts
         },
         site_policies=None if replica in replicas_of(ZONE) else site_policies,
+        verified_ms={
+            each.domain: each.verification.verify_time.ToMilliseconds()
+            for each in controllers
+            if each.verification.HasField("verify_time")
+        },
+        mismatched_peers=tuple(each.domain for each in controllers if each.verification.mismatch),
     )
 
 

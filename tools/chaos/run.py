@@ -18,6 +18,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import TypeVar
 
+from controller.sync.driver import wall_ms
 from souverix.client import ApiError
 from souverix.v1 import controller_pb2
 from tools.chaos import checker, schedule, workload
@@ -33,6 +34,7 @@ from tools.chaos.history import (
     History,
     Injected,
     Invoked,
+    LoadStopped,
     Outcome,
     Restored,
     Snapshot,
@@ -49,6 +51,8 @@ _PARTITIONS = {
     "stall": LinkProxy.stall,
     "drop replies": LinkProxy.swallow_replies,
 }
+#: The properties that hold only some time after the load has stopped.
+_AT_REST = (checker.divergences, checker.open_alerts, checker.unverified_peers)
 
 
 class Run:
@@ -79,6 +83,7 @@ class Run:
                 self._inject_faults()
                 self._report("waiting for the remaining operations and renewals")
                 self._wait(lambda: checker.missing_work(self._history.events()))
+            self._history.record(LoadStopped(wall_ms()))
             self._report("waiting for convergence")
             self._settle()
 
@@ -237,11 +242,12 @@ class Run:
         return self._retry(find)
 
     def _settle(self) -> None:
-        """Records the first state that has converged without alerts, or else the last state before the timeout."""
+        """Records the first state that is converged, verified and free of alerts, or else the state at the timeout."""
         deadline_s, reported = time.monotonic() + PATIENCE_S, ""
         while True:
             state = self._snapshots(REPLICAS)
-            problem = next(checker.divergences(state), "") or next(checker.open_alerts(state), "")
+            events = [*self._history.events(), *state]
+            problem = next((message for each in _AT_REST for message in each(events)), "")
             if not problem or time.monotonic() > deadline_s:
                 break
             if problem != reported:

@@ -20,12 +20,13 @@ from tools.chaos.history import (
     Imported,
     Injected,
     Invoked,
+    LoadStopped,
     Outcome,
     Restored,
     Revoked,
     Snapshot,
 )
-from tools.chaos.schedule import ETCD_MEMBERS, REGION, SITE
+from tools.chaos.schedule import DOMAINS, ETCD_MEMBERS, REGION, SITE
 
 POLICIES = {f"p{number}": "v1" for number in range(checker.MIN_POLICIES)}
 COMMANDS = {f"c{number}": "succeeded" for number in range(checker.MIN_COMMANDS)}
@@ -33,15 +34,16 @@ REVOKED_ALERT = ("CONTROLLER_REVOKED", "controllers/site-control: stolen")
 CONFLICT, REVOCATION = Contested("p1", ("v1", "v2"), "v1"), Revoked(("s1",))
 MEMBER_FAULT = Injected(FaultKind.KILL, ETCD_MEMBERS[0])
 ROOT = Snapshot(
-    "root",
+    "global",
     POLICIES,
     COMMANDS,
     {"control": "7 abc"},
     (REVOKED_ALERT,),
     {"p1": ("v1", "v2")},
     ("s1",),
+    dict.fromkeys(DOMAINS, 1000),
 )
-ZONE = replace(ROOT, replica="zone")
+MIDDLE, ZONE = replace(ROOT, replica="region/r2"), replace(ROOT, replica="zone")
 BACKUP, RESTORE = BackupStarted(), Restored("root", ())
 SENT, ACKNOWLEDGED = Invoked("x", "python"), Completed("x", Outcome.ACKNOWLEDGED, ("root",))
 
@@ -54,12 +56,13 @@ RUN: list[Event] = [
     *[Certified("node")] * (checker.MIN_RENEWALS + 1),
     *(Elected("r1"), Elected("r1"), Elected("r2"), BACKUP, RESTORE),
     *(MEMBER_FAULT, CONFLICT, Imported(REGION), Imported(SITE), REVOCATION, RESTORE),
+    LoadStopped(1000),
 ]
 
 
 def verdict(*extra: Event, **state: Any) -> dict[checker.Property, list[str]]:
-    """Checks the run with additional events, and with the same changes to the state of both replicas."""
-    return checker.check([*RUN, *extra, replace(ROOT, **state), replace(ZONE, **state)])
+    """Checks the run with additional events, and with the same changes to the state of all replicas."""
+    return checker.check([*RUN, *extra, *(replace(each, **state) for each in (ROOT, MIDDLE, ZONE))])
 
 
 def test_a_correct_history_passes() -> None:
@@ -88,7 +91,7 @@ def test_a_correct_history_passes() -> None:
     ],
 )
 def test_a_lost_write_is_found(events: list[Event]) -> None:
-    assert verdict(*events) == {checker.lost_writes: ["x is missing on root, zone"]}
+    assert verdict(*events) == {checker.lost_writes: ["x is missing on global, region/r2, zone"]}
 
 
 @pytest.mark.parametrize(
@@ -136,7 +139,17 @@ def test_a_command_that_never_ran_must_have_finished_without_success() -> None:
     ],
 )
 def test_a_difference_between_replicas_is_found(difference: dict[str, Any]) -> None:
-    assert set(checker.check([*RUN, ROOT, replace(ZONE, **difference)])) == {checker.divergences}
+    assert set(checker.check([*RUN, ROOT, MIDDLE, replace(ZONE, **difference)])) == {
+        checker.divergences
+    }
+
+
+@pytest.mark.parametrize(
+    "state", [{"verified_ms": {}}, {"verified_ms": {REGION: 999}}, {"mismatched_peers": (REGION,)}]
+)
+def test_a_missing_stale_or_failed_verification_is_found(state: dict[str, Any]) -> None:
+    events = [*RUN, ROOT, MIDDLE, replace(ZONE, **state)]
+    assert set(checker.check(events)) == {checker.unverified_peers}
 
 
 def test_a_dropped_side_or_a_lost_resolution_of_a_conflict_is_found() -> None:
@@ -178,7 +191,7 @@ def test_only_alerts_about_past_events_may_remain() -> None:
     ],
 )
 def test_run_with_too_little_activity_fails(omitted: Event, message: str) -> None:
-    events = [*RUN, ROOT, ZONE]
+    events = [*RUN, ROOT, MIDDLE, ZONE]
     events.remove(omitted)
     assert list(checker.check(events).values()) == [[message]]
 
@@ -186,6 +199,7 @@ def test_run_with_too_little_activity_fails(omitted: Event, message: str) -> Non
 def test_an_empty_history_fails() -> None:
     assert set(checker.check([])) == {
         checker.divergences,
+        checker.unverified_peers,
         checker.missing_faults,
         checker.missing_work,
     }
