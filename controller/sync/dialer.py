@@ -148,7 +148,7 @@ class ParentDialer:
                 if strategy.mode != authority_pb2.SYNC_MODE_MANUAL:
                     await self._sleep_until_next_attempt(strategy.frequency_s)
                 continue
-            if self._strategy != strategy:
+            if self._strategy != strategy or result.should_try_next_replica:
                 continue
             if result.duration_s > STABLE_AFTER_S:
                 attempt = 0
@@ -277,6 +277,7 @@ class ParentDialer:
         close = Close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, "the link was closed")
         started_s = time.monotonic()
         leader_hints: list[str] = []
+        has_untried_route = False
         try:
             async with await self._dialer.open(self._addresses.current, tls) as connection:
                 driver.on_replicas = partial(self._addresses.learn, route=connection.route)
@@ -301,7 +302,9 @@ class ParentDialer:
                 elif driver.live.is_set() or close.reason == sync_pb2.GOODBYE_REASON_RETIRED:
                     self._rejection = None
             if not driver.live.is_set():
-                self._dialer.record_rejection(connection.route, *leader_hints[:1])
+                has_untried_route = self._dialer.record_rejection(
+                    connection.route, *leader_hints[:1]
+                )
             elif close.reason != sync_pb2.GOODBYE_REASON_IN_SYNC:
                 self._dialer.record_disconnect(connection.route)
         except dial.Unreachable as error:
@@ -315,7 +318,11 @@ class ParentDialer:
                 extra={"address": driver.address, "reason": close.message},
             )
         return _SessionEnd(
-            close.reason, close.message, close.retry_after_ms, time.monotonic() - started_s
+            close.reason,
+            close.message,
+            close.retry_after_ms,
+            time.monotonic() - started_s,
+            has_untried_route and close.reason == sync_pb2.GOODBYE_REASON_NOT_LEADER,
         )
 
     async def _present_grant(self, channel: grpc.aio.Channel) -> str:
@@ -376,6 +383,8 @@ class _SessionEnd:
     message: str
     retry_after_ms: int
     duration_s: float
+    #: True if a standby answered, and this round has not tried every replica. The backoff applies only between rounds.
+    should_try_next_replica: bool
 
 
 async def _send_frames(
