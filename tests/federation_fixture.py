@@ -14,6 +14,7 @@ from federation.events.aspects import (
     ROOT_SUCCESSION,
     STREAM_SEALED,
 )
+from federation.events.chain import EPOCH_NONCE_BYTES
 from federation.events.clock import HybridClock
 from federation.events.codec import Write
 from federation.events.identifiers import Identity, Key, StreamId
@@ -105,6 +106,7 @@ class MemoryController:
         )
         self.clock = HybridClock()
         self.now_ms = START_MS
+        self._rollback_count = 0
         self.commits: list[event_pb2.Commit] = []
         self.root_signer = root_signer
         self.last_applied: AppliedCommit | None = None
@@ -119,7 +121,8 @@ class MemoryController:
         proposal = Proposal(self.state, self.identity, self.clock, self.signer, self.now_ms)
         value = decide(proposal)
         if not proposal.is_empty:
-            built = proposal.build(len(self.commits).to_bytes(16, "big"), "r1", 1)
+            nonce = self._rollback_count.to_bytes(EPOCH_NONCE_BYTES, "big")
+            built = proposal.build(len(self.commits).to_bytes(16, "big"), "r1", 1, nonce)
             self.last_applied = self.state.apply(built.commit.offset, built.commit, built.prepared)
             self.commits.append(built.commit)
             if self.state.validity.needs_rebuild:
@@ -133,6 +136,7 @@ class MemoryController:
     def set_back(self, end: int) -> None:
         """Restores an earlier copy of the log, with the commits before `end`."""
         del self.commits[end:]
+        self._rollback_count += 1
         self.state = self.replayed()
         self.clock = HybridClock(self.state.clock)
 

@@ -35,6 +35,7 @@ from controller.eventlog.errors import (
     LogUnavailable,
 )
 from controller.eventlog.port import MAX_COMMIT_BYTES, Head, Leadership, Log
+from controller.replica.epoch_nonce import EpochNonce
 from controller.scheduling.tasks import cancel_and_wait
 from controller.telemetry.commits import CommitTelemetry
 from federation.events.chain import Signer
@@ -150,6 +151,7 @@ class Journal:
         self._state = state
         self._signer = signer
         self._replica = replica
+        self._epoch_nonce = EpochNonce()
         self._on_applied = on_applied
         self._telemetry = CommitTelemetry(telemetry)
         self._parent_ms = parent_ms
@@ -267,7 +269,10 @@ class Journal:
         if proposal.is_empty:
             self._complete_in_flight(None)
             return
-        built_commit = proposal.build(os.urandom(16), self._replica, self.fencing_token)
+        epoch_nonce = self._epoch_nonce.get(proposal.wall_ms, self._loop.time())
+        built_commit = proposal.build(
+            os.urandom(16), self._replica, self.fencing_token, epoch_nonce
+        )
         traces = (result.request.trace for result in self._in_flight)
         try:
             with self._telemetry.append(len(self._in_flight), len(built_commit.data), traces):

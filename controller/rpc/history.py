@@ -48,6 +48,7 @@ from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField
 from federation.events.aspects import AUTHORITY, DOMAIN_SPEC, EXISTENCE, PEER_LINK, SUPPLY_POLICY
 from federation.events.causality import has_seen
+from federation.events.chain import is_pruned
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import B, Dot, Key, StreamId
 from federation.events.merge import Siblings, conflicting_writes, pick_winner
@@ -199,7 +200,7 @@ class HistoryReader:
         for run in commit.runs if commit is not None else ():
             index = sequence - run.first_sequence
             if 0 <= index < len(run.events) and stream_from_message(run.stream) == stream:
-                return run.events[index]
+                return b"" if is_pruned(run.events[index]) else run.events[index]
         return b""
 
     async def _read_commit(self, offset: int) -> event_pb2.Commit | None:

@@ -3,10 +3,18 @@
 A seal is a signed checkpoint of a stream's hash chain.
 
     h_0 = SHA-256(tag, length-prefixed domain, controller, incarnation, lane)
-    h_n = SHA-256(h_{n-1}, event bytes)
+    h_n = SHA-256(h_{n-1}, SHA-256(event bytes))
     seal = signature over (tag, h_0, n, h_n)
 
 Because h_0 identifies the stream, neither events nor seals can be replayed in another stream.
+
+A pruned event leaves its digest, so the rest of its run stays verifiable. A run without any remaining event is
+*collapsed*: it keeps only its length and seal, so the hashes inside it are unknown.
+
+To detect forks there, a chain hash in a prunable lane is followed by the *writer epoch*. Each leader picks a random
+nonce, and starts a new epoch with its first write to a stream. A leader never reuses a sequence number, so two logs
+with the same epoch at one sequence number have the same events up to it. Raft's terms and Kafka's leader epochs
+(KIP-101) work the same way, but are counters, which a rollback would repeat. A run never spans two epochs.
 """
 
 from __future__ import annotations
@@ -24,8 +32,20 @@ CHAIN_TAG = b"souverix.chain.v1\0"
 SEAL_TAG = b"souverix.seal.v1\0"
 GENESIS_TAG = b"souverix.genesis.v1\0"
 
-#: Placeholder for an event that pruning has removed from a run (see `federation.storage.retention`).
+DIGEST_BYTES = 32
+
+#: A writer epoch consists of a leader's nonce, and a checksum of the chain hash at which the epoch started.
+EPOCH_NONCE_BYTES = 4
+EPOCH_BYTES = 8
+
+#: Placeholder for each event of a collapsed run (see `federation.storage.retention`).
 PRUNED_EVENT = b""
+
+_UNKNOWN_DIGEST = bytes(DIGEST_BYTES)
+_PLACEHOLDER_TAG = event_pb2.Event(pruned_digest=_UNKNOWN_DIGEST).SerializeToString()[
+    :-DIGEST_BYTES
+]
+_PLACEHOLDER_BYTES = len(_PLACEHOLDER_TAG) + DIGEST_BYTES
 
 #: Lanes that can be pruned. The control and audit lanes are kept in full, as proof of permissions and actions.
 PRUNABLE_LANES = frozenset({Lane.STATE, Lane.TELEMETRY})
@@ -80,25 +100,84 @@ def chain_start(stream: StreamId) -> bytes:
     return digest.digest()
 
 
+def build_placeholder(event: bytes) -> bytes:
+    """Returns the placeholder that stands for a pruned event in the hash chain."""
+    return _PLACEHOLDER_TAG + hashlib.sha256(event).digest()
+
+
+def is_pruned(event: bytes) -> bool:
+    """Returns whether an entry of a run is a placeholder, with or without a digest."""
+    return not event or (len(event) == _PLACEHOLDER_BYTES and event.startswith(_PLACEHOLDER_TAG))
+
+
+def is_collapsed(run: event_pb2.Run) -> bool:
+    """Returns whether pruning has removed all events of the run, and their digests."""
+    return not any(run.events) and bool(get_epoch(run.seal.chain_hash))
+
+
+def get_epoch(chain_hash: bytes) -> bytes:
+    """Returns the writer epoch of a chain hash. It is empty in h_0, and in lanes that are never pruned."""
+    return chain_hash[DIGEST_BYTES:]
+
+
+def _enter_epoch(chain_hash: bytes, nonce: bytes) -> bytes:
+    """Returns `chain_hash` with the epoch in which the leader that picked `nonce` continues the stream."""
+    if get_epoch(chain_hash).startswith(nonce):
+        return chain_hash
+    return chain_hash[:DIGEST_BYTES] + (nonce + hashlib.sha256(chain_hash).digest())[:EPOCH_BYTES]
+
+
+def _enter_epoch_of(chain_hash: bytes, run_seal: event_pb2.Seal) -> bytes:
+    return _enter_epoch(chain_hash, get_epoch(run_seal.chain_hash)[:EPOCH_NONCE_BYTES])
+
+
 def extend_chain(chain_hash: bytes, events: Iterable[bytes]) -> bytes:
-    """Returns the chain hash that results from appending `events`."""
-    sha256 = hashlib.sha256
+    """Returns the chain hash that results from appending `events` within one epoch.
+
+    Placeholders count as their events only in a chain with an epoch, so nobody can hide a control or audit event.
+    """
+    sha256, digest, epoch = hashlib.sha256, chain_hash[:DIGEST_BYTES], get_epoch(chain_hash)
     for event in events:
-        chain_hash = sha256(chain_hash + event).digest()
-    return chain_hash
+        if len(event) == _PLACEHOLDER_BYTES and epoch and is_pruned(event):
+            digest = sha256(digest + event[-DIGEST_BYTES:]).digest()
+        else:
+            digest = sha256(digest + sha256(event).digest()).digest()
+    return digest + epoch
 
 
-def has_removed_events(run: event_pb2.Run) -> bool:
-    """Returns whether pruning has removed events from the run."""
-    return PRUNED_EVENT in run.events and int(run.stream.lane) in PRUNABLE_LANES
+def hash_run_prefix(
+    previous_hash: bytes, events: Sequence[bytes], run_seal: event_pb2.Seal
+) -> bytes:
+    """Returns the chain hash after the first `events` of a run. Inside a collapsed run, only its epoch is known."""
+    if not any(events) and (epoch := get_epoch(run_seal.chain_hash)):
+        return _UNKNOWN_DIGEST + epoch
+    return extend_chain(_enter_epoch_of(previous_hash, run_seal), events)
+
+
+def is_same_history(chain_hash: bytes, other_hash: bytes) -> bool:
+    """Compares two chain hashes at one sequence number, or only their epochs if a digest is unknown."""
+    if chain_hash.startswith(_UNKNOWN_DIGEST) or other_hash.startswith(_UNKNOWN_DIGEST):
+        return get_epoch(chain_hash) == get_epoch(other_hash) != b""
+    return chain_hash == other_hash
 
 
 def matches_seal(chain_hash: bytes, run: event_pb2.Run) -> bool:
     """Returns whether the run's events, hashed onto `chain_hash`, produce the run's signed chain hash.
 
-    A pruned run always passes, because the hashes of its removed events cannot be computed.
+    A collapsed run must continue the epoch of `chain_hash`, or have an epoch that started at `chain_hash`.
     """
-    return extend_chain(chain_hash, run.events) == run.seal.chain_hash or has_removed_events(run)
+    if int(run.stream.lane) in PRUNABLE_LANES:
+        chain_hash = _enter_epoch_of(chain_hash, run.seal)
+    if is_collapsed(run):
+        return get_epoch(chain_hash) == get_epoch(run.seal.chain_hash)
+    return extend_chain(chain_hash, run.events[:]) == run.seal.chain_hash
+
+
+def can_join(earlier: event_pb2.Seal, later: event_pb2.Seal) -> bool:
+    """Returns whether two consecutive runs have the same key and epoch, so that the later seal can cover both."""
+    return earlier.key_id == later.key_id and get_epoch(earlier.chain_hash) == get_epoch(
+        later.chain_hash
+    )
 
 
 def seal_message(stream: StreamId, sequence: int, chain_hash: bytes) -> bytes:
@@ -124,13 +203,15 @@ def seal(signer: Signer, stream: StreamId, sequence: int, chain_hash: bytes) -> 
 
 
 def build_sealed_runs(
-    signer: Signer, stream: StreamId, chain_hash: bytes, writes: Sequence[Write]
+    signer: Signer, stream: StreamId, chain_hash: bytes, writes: Sequence[Write], epoch_nonce: bytes
 ) -> Iterator[tuple[event_pb2.Run, list[Write]]]:
     """Splits consecutive writes into signed runs, and yields each run together with its writes.
 
     `chain_hash` is the stream's hash before the first write. A run exceeds `MAX_OWN_RUN_BYTES` only if it consists of a
     single larger event.
     """
+    if stream.lane in PRUNABLE_LANES:
+        chain_hash = _enter_epoch(chain_hash, epoch_nonce)
     for batch in _split_by_size(writes):
         events = [write.raw for write in batch]
         chain_hash = extend_chain(chain_hash, events)

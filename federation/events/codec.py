@@ -320,7 +320,7 @@ def get_event_aspect(stream: StreamId, event: event_pb2.Event) -> Aspect | None:
     """
     name = event.WhichOneof("body")
     if name is None:
-        # A pruned event (see `federation.storage.retention`) is empty, so it also has no subject.
+        # The placeholder of a pruned event (see `federation.storage.retention`) has no subject.
         return UNKNOWN_ASPECTS.get(stream.lane) if event.subject else None
     aspect = ASPECTS[name]
     if aspect.lane is not stream.lane:

@@ -9,7 +9,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from federation.errors import InvalidWrite
-from federation.events.chain import PRUNED_EVENT, extend_chain
+from federation.events.chain import hash_run_prefix, is_same_history
 from federation.events.codec import EventDecoder, Write
 from federation.events.identifiers import Aspect, Origin, StreamId
 from federation.rules.stream_index import StreamIndex
@@ -97,8 +97,8 @@ class StreamState:
     def get_chain_hash(self, sequence: int, expected_hash: bytes) -> bytes | None:
         """Returns the chain hash after event `sequence`, or None if it cannot be determined from memory.
 
-        Only the last received event and the unapplied events are in memory. If pruning makes the hash impossible to
-        compute, `expected_hash` is returned. This is safe because only old events of unrestricted streams are pruned.
+        Only the last received event and the unapplied events are in memory. Inside a collapsed run, `expected_hash` is
+        returned if it has the same writer epoch.
         """
         if sequence == self.received:
             return self.chain_hash
@@ -107,11 +107,8 @@ class StreamState:
                 return run.seal.chain_hash
             if run.first_sequence <= sequence < run.seal.sequence and run.previous_hash:
                 events = run.events[: sequence - run.first_sequence + 1]
-                return (
-                    expected_hash
-                    if PRUNED_EVENT in events
-                    else extend_chain(run.previous_hash, events)
-                )
+                chain_hash = hash_run_prefix(run.previous_hash, events, run.seal)
+                return expected_hash if is_same_history(chain_hash, expected_hash) else chain_hash
         return None
 
     def is_consistent_with(self, sequence: int, chain_hash: bytes) -> bool:

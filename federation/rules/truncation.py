@@ -16,6 +16,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from federation.events.causality import covers
+from federation.events.chain import is_collapsed
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import Key, StreamId
 from souverix.internal.v1 import event_pb2
@@ -36,6 +37,8 @@ class Truncation(NamedTuple):
     peer: str
     #: Offset of the first commit that contains part of the peer's fork, or None if it had not been received yet.
     adopted_offset: int | None
+    #: The serialized seal of event `last_sequence`.
+    last_seal: bytes
 
 
 class Truncations(dict[StreamId, list[Truncation]]):
@@ -101,7 +104,7 @@ class Truncations(dict[StreamId, list[Truncation]]):
             return
         for run in commit.runs:
             stream = stream_from_message(run.stream)
-            yield run, self._dropped_by(stream, commit.offset, run.seal.sequence)
+            yield self._truncate_run(stream, commit.offset, run)
         for adopted_run in commit.repair.adopted:
             run = adopted_run.run
             stream = stream_from_message(run.stream)
@@ -111,19 +114,29 @@ class Truncations(dict[StreamId, list[Truncation]]):
                     and truncation.adopted_offset is not None
                     and truncation.adopted_offset <= commit.offset < truncation.offset
                 ):
-                    yield run, self._dropped_by(stream, truncation.offset + 1, run.seal.sequence)
+                    yield self._truncate_run(stream, truncation.offset + 1, run)
                     break
 
-    def _dropped_by(self, stream: StreamId, offset: int, sequence: int) -> int | None:
-        """Returns the offset of the truncation that drops a run, or None if the run is still valid.
+    def _truncate_run(
+        self, stream: StreamId, offset: int, run: event_pb2.Run
+    ) -> tuple[event_pb2.Run, int | None]:
+        """Returns a run that takes effect at `offset`, and the offset of the truncation that drops it, if any.
 
-        The run takes effect at `offset` and ends with event `sequence`. A truncation also applies to the runs in its
-        own commit.
+        A truncation also applies to the runs in its own commit. The leader truncates at the end of a run, but another
+        replica or a concurrent pruning job may have joined that run to the next one. Such a run is shortened again.
         """
         for truncation in self.get(stream, ()):
-            if offset <= truncation.offset and sequence > truncation.last_sequence:
-                return truncation.offset
-        return None
+            if offset > truncation.offset or run.seal.sequence <= truncation.last_sequence:
+                continue
+            if run.first_sequence > truncation.last_sequence or not is_collapsed(run):
+                return run, truncation.offset
+            run = event_pb2.Run(
+                stream=run.stream,
+                first_sequence=run.first_sequence,
+                events=run.events[: truncation.last_sequence + 1 - run.first_sequence],
+                seal=event_pb2.Seal.FromString(truncation.last_seal),
+            )
+        return run, None
 
 
 def parse_truncations(commit: event_pb2.Commit) -> list[Truncation]:
@@ -139,6 +152,7 @@ def parse_truncations(commit: event_pb2.Commit) -> list[Truncation]:
             repair.incarnation,
             repair.peer,
             truncation.adopted_offset if truncation.HasField("adopted_offset") else None,
+            truncation.last_seal.SerializeToString(),
         )
         for truncation in repair.truncations
     ]

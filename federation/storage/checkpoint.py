@@ -437,6 +437,7 @@ def _invalidations_to_message(invalidations: KnownInvalidations) -> snapshot_pb2
                     dropped_sequence=truncation.dropped_sequence,
                     dropped_hash=truncation.dropped_hash,
                     adopted_offset=truncation.adopted_offset,
+                    last_seal=event_pb2.Seal.FromString(truncation.last_seal),
                 ),
                 incarnation=truncation.incarnation,
                 peer=truncation.peer,

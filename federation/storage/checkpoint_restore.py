@@ -291,6 +291,7 @@ def _invalidations_from_message(part: snapshot_pb2.Bounds) -> KnownInvalidations
             entry.truncation.adopted_offset
             if entry.truncation.HasField("adopted_offset")
             else None,
+            entry.truncation.last_seal.SerializeToString(),
         )
         for entry in part.truncations
     )

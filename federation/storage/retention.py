@@ -12,9 +12,9 @@ For example, with four writes to one key and the cutoff on day 10:
     3      12   kept: written after the cutoff
     4      15   kept: the current value
 
-A removed event leaves an empty placeholder in its run, so sequence numbers do not change. Its hash can no longer be
-computed, however, so a receiver can verify a pruned run's seal but must trust the sender for the remaining events.
-`federation.writes.receipt` restricts who may send such runs.
+A removed event leaves a placeholder with its digest, so sequence numbers do not change, and the rest of its run stays
+verifiable. A run without any remaining event needs no digests. It is collapsed, and joined to its collapsed neighbours
+in the same writer epoch (see `federation.events.chain`).
 
 The approach resembles Kafka's log compaction, which also keeps the latest value per key and preserves offsets. The
 handling of causal contexts and seals is specific to Souverix.
@@ -27,7 +27,15 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from google.protobuf.message import DecodeError
 
 from federation.errors import InvalidWrite
-from federation.events.chain import PRUNABLE_LANES, PRUNED_EVENT
+from federation.events.chain import (
+    PRUNABLE_LANES,
+    PRUNED_EVENT,
+    build_placeholder,
+    can_join,
+    get_epoch,
+    is_collapsed,
+    is_pruned,
+)
 from federation.events.codec import get_event_aspect, stream_from_message
 from federation.events.identifiers import Aspect, Origin, StreamId
 from federation.state.state import FederationState
@@ -45,8 +53,8 @@ def can_prune_stream(state: FederationState, own_domain: str, stream: StreamId) 
     """Returns whether a stream can be pruned.
 
     The stream must be fully applied, and unaffected by revocations, decisions and truncations. Streams of ancestor
-    domains are never pruned, because upstream controllers would reject the pruned runs (see
-    `federation.writes.receipt`).
+    domains are never pruned, because this controller could not ask for their values again (see
+    `federation.writes.pruned_values`).
     """
     stream_state, validity = state.streams.get(stream), state.validity
     return (
@@ -79,7 +87,7 @@ class SupersededEventFinder:
         """Scans one commit. Commits must be passed in reverse log order."""
         for run in reversed(commit.runs):
             stream = stream_from_message(run.stream)
-            if self._is_prunable(stream):
+            if self._is_prunable(stream) and get_epoch(run.seal.chain_hash):
                 self._scan_run(stream, run, commit.time_ms)
 
     def _scan_run(self, stream: StreamId, run: event_pb2.Run, time_ms: int) -> None:
@@ -116,7 +124,7 @@ def prune_commits(
 ) -> list[event_pb2.Commit]:
     """Returns consecutive commits with the `superseded_sequences` events (sequence numbers by stream) removed.
 
-    A run that becomes empty is joined to the stream's next run if that run is also pruned, so a commit may end up
+    A run that becomes empty is joined to the stream's next run if that run is also empty, so a commit may end up
     with no runs. Retained events stay in their original commits.
     """
     pruned_commits: list[tuple[event_pb2.Commit, list[event_pb2.Run | None]]] = []
@@ -133,7 +141,7 @@ def prune_commits(
                 joined_run = _join_runs(earlier_runs[index], pruned_run)
                 if joined_run is not None:
                     earlier_runs[index], pruned_run = None, joined_run
-            if not any(pruned_run.events):
+            if is_collapsed(pruned_run):
                 empty_runs[stream] = runs, len(runs)
             runs.append(pruned_run)
         pruned_commits.append((commit, runs))
@@ -144,14 +152,16 @@ def _remove_events(run: event_pb2.Run, superseded_sequences: Collection[int]) ->
     """Returns the run with its superseded events replaced by placeholders."""
     first, events = run.first_sequence, run.events
     remaining_events = [
-        PRUNED_EVENT if sequence in superseded_sequences else event
+        build_placeholder(event) if sequence in superseded_sequences else event
         for sequence, event in enumerate(events, first)
     ]
     if not superseded_sequences or remaining_events == events:
         return run
     removed_stamp = run.removed_stamp
-    if events[-1] and not remaining_events[-1]:
+    if events[-1] != remaining_events[-1]:
         removed_stamp = event_pb2.Event.FromString(events[-1]).stamp
+    if all(map(is_pruned, remaining_events)):
+        remaining_events = [PRUNED_EVENT] * len(events)
     return event_pb2.Run(
         stream=run.stream,
         first_sequence=first,
@@ -162,14 +172,11 @@ def _remove_events(run: event_pb2.Run, superseded_sequences: Collection[int]) ->
 
 
 def _join_runs(empty_run: event_pb2.Run | None, run: event_pb2.Run) -> event_pb2.Run | None:
-    """Joins an empty run to the following run, or returns None if they must stay separate.
-
-    An intact run is never joined, because its events could then no longer be verified against the hash chain.
-    """
+    """Joins an empty run to the following run, or returns None if they must stay separate."""
     if (
         empty_run is None
-        or PRUNED_EVENT not in run.events
-        or empty_run.seal.key_id != run.seal.key_id
+        or not is_collapsed(run)
+        or not can_join(empty_run.seal, run.seal)
         or len(empty_run.events) + len(run.events) > MAX_JOINED_EVENTS
     ):
         return None

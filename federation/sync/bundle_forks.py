@@ -11,9 +11,7 @@ from collections.abc import Generator, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from google.protobuf.message import DecodeError
-
-from federation.events.chain import PRUNED_EVENT, extend_chain, matches_seal
+from federation.events.chain import hash_run_prefix, is_same_history, matches_seal
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
 from federation.state.state import FederationState
@@ -26,6 +24,7 @@ from federation.sync.fork_search import (
     get_chain_hash,
     has_position,
     plan_parent_truncations,
+    read_seal,
     resolves_forks,
     third_party_revocation,
 )
@@ -57,19 +56,11 @@ class _StreamFork:
         if index == len(self.runs):
             return False
         run = self.runs[index]
-        if point.sequence == run.seal.sequence and point.chain_hash:
-            return point.chain_hash == run.seal.chain_hash
+        if point.sequence == run.seal.sequence:
+            return is_same_history(run.seal.chain_hash, point.chain_hash)
         previous_hash = self.runs[index - 1].seal.chain_hash if index else self.base.chain_hash
         events = run.events[: point.sequence - run.first_sequence + 1]
-        if point.chain_hash and PRUNED_EVENT not in events:
-            return extend_chain(previous_hash, events) == point.chain_hash
-        # As in `has_position`, timestamps replace the hashes that pruning has made unavailable.
-        try:
-            return point.stamp <= (
-                event_pb2.Event.FromString(run.events[-1]).stamp or run.removed_stamp
-            )
-        except DecodeError:
-            return False
+        return is_same_history(hash_run_prefix(previous_hash, events, run.seal), point.chain_hash)
 
 
 class BundleForkDetector:
@@ -154,7 +145,11 @@ class BundleForkDetector:
         if stream not in self._versions:
             previous_hash = yield from get_chain_hash(state, stream, run.first_sequence - 1)
             self._versions[stream] = None
-            if previous_hash and matches_seal(previous_hash, run):
+            if (
+                previous_hash
+                and matches_seal(previous_hash, run)
+                and (yield from _is_run_end(state, stream, run.first_sequence - 1))
+            ):
                 self._versions[stream] = _StreamFork(
                     PeerPosition(stream, run.first_sequence - 1, previous_hash)
                 )
@@ -165,12 +160,9 @@ class BundleForkDetector:
             return  # The parent is only ahead, so there is nothing to repair.
         end = PeerPosition(stream, run.seal.sequence, run.seal.chain_hash)
         # A stream can be truncated only where a run ends in this log.
-        stream_state = state.streams.get(stream)
-        is_boundary = (
-            stream_state is not None
-            and stream_state.index.floor_run_end(end.sequence) == end.sequence
-        )
-        if is_boundary and (yield from has_position(state, end)):
+        if (yield from has_position(state, end)) and (
+            yield from _is_run_end(state, stream, end.sequence)
+        ):
             self._versions[stream] = _StreamFork(end)
         else:
             fork.runs.append(run)
@@ -237,6 +229,10 @@ class BundleForkDetector:
         self.rejected[head.stream] = RejectedVersion(head=position, last_sequence=last_sequence)
 
 
+def _is_run_end(state: FederationState, stream: StreamId, sequence: int) -> LogQuery[bool]:
+    return (yield from read_seal(state, stream, sequence)).sequence == sequence
+
+
 def _answer_find_fork(
     forks: dict[StreamId, _StreamFork], query: sync_pb2.FindFork
 ) -> sync_pb2.ForkFound:
@@ -264,14 +260,14 @@ def _answer_show_run(
 
 def plan_bundle_truncations(
     state: FederationState, rejected_versions: Iterable[RejectedVersion]
-) -> LogQuery[dict[StreamId, int]]:
-    """Returns the sequence number at which to truncate each stream whose local fork the parent has rejected.
+) -> LogQuery[dict[StreamId, event_pb2.Seal]]:
+    """Returns the seal at which to truncate each stream whose local fork the parent has rejected.
 
     Raises the same errors as `plan_parent_truncations`.
     """
     request = sync_pb2.Truncate()
     for fork in rejected_versions:
         head = build_peer_position(stream_from_message(fork.head.stream), fork.head)
-        if (yield from get_chain_hash(state, head.stream, head.sequence)) == head.chain_hash:
+        if (yield from has_position(state, head)):
             request.streams.add(stream=fork.head.stream, sequence=fork.last_sequence)
     return (yield from plan_parent_truncations(state, request))

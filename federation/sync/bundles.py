@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from federation.events.chain import has_removed_events, matches_seal
+from federation.events.chain import matches_seal
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
 from federation.state.name_collisions import is_declined
@@ -212,7 +212,6 @@ class SecondPassVerifier:
             is_chain_valid=True,
             is_seal_valid=was_verified or keys.is_seal_valid(stream, run.seal),
             writes=try_decode_run(stream, run, run.events[:], self.state.decoder),
-            is_intact=not has_removed_events(run),
         )
 
 

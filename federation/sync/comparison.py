@@ -81,7 +81,6 @@ class LogComparison:
                 stream=stream_to_message(stream),
                 sequence=stream_state.received,
                 chain_hash=stream_state.chain_hash,
-                stamp=stream_state.index.run_timestamp(len(stream_state.index) - 1),
             )
             for stream, stream_state in self._get_shared_streams().items()
             if stream.lane is Lane.AUDIT or stream.domain not in self._matching_domains

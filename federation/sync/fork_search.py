@@ -34,14 +34,20 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, TypeVar
 
 from federation.errors import PeerError
-from federation.events.chain import PRUNED_EVENT, chain_start, extend_chain, matches_seal
+from federation.events.chain import (
+    chain_start,
+    hash_run_prefix,
+    is_collapsed,
+    is_same_history,
+    matches_seal,
+)
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
 from federation.rules.keys import KEY_SUPERSEDED
 from federation.rules.restrictions import StreamLimit
 from federation.rules.stream_index import StreamIndex
 from federation.state.state import FederationState
-from federation.writes.receipt import trim_run, validate_run
+from federation.writes.receipt import can_vouch_for, trim_run, validate_run
 from souverix.internal.v1 import event_pb2, sync_pb2
 
 T = TypeVar("T")
@@ -63,18 +69,16 @@ POINTS_PER_QUERY = 16
 
 
 class PeerPosition(NamedTuple):
-    """A peer's position in a stream: the last event's sequence number, chain hash and timestamp."""
+    """A peer's position in a stream: the last event's sequence number and chain hash."""
 
     stream: StreamId
     sequence: int
-    #: Empty if pruning prevents the peer from computing the hash.
     chain_hash: bytes
-    stamp: int = 0
 
 
 def build_peer_position(stream: StreamId, position: sync_pb2.StreamPosition) -> PeerPosition:
     """Converts a `StreamPosition` message from the peer."""
-    return PeerPosition(stream, position.sequence, position.chain_hash, position.stamp)
+    return PeerPosition(stream, position.sequence, position.chain_hash)
 
 
 @dataclass(slots=True)
@@ -84,8 +88,8 @@ class ForkResult:
     #: Set if the peer has events from this controller's current or a later incarnation that are missing locally,
     #: which proves a rollback. The value is the highest such incarnation.
     lost_incarnation: str = ""
-    #: The streams to truncate locally in favour of the peer's fork, with the last sequence number to keep.
-    local_truncations: dict[StreamId, int] = field(default_factory=dict)
+    #: The streams to truncate locally in favour of the peer's fork, with the seal of the last event to keep.
+    local_truncations: dict[StreamId, event_pb2.Seal] = field(default_factory=dict)
     #: Offset of the first commit that contains part of the peer's fork, or None if none is stored yet.
     adopted_offset: int | None = None
     #: The streams that the peer must truncate, with the last sequence number to keep.
@@ -118,7 +122,7 @@ def get_chain_hash(
 ) -> LogQuery[bytes | None]:
     """Returns a stream's chain hash after event `sequence`.
 
-    Returns None if the event is not in the log, or if pruning makes the hash impossible to compute.
+    Returns None if the event is not in the log. Inside a collapsed run, only the writer epoch of the result is known.
     """
     if sequence == 0:
         return chain_start(stream)
@@ -131,26 +135,14 @@ def get_chain_hash(
     if run.seal.sequence == sequence:
         return run.seal.chain_hash
     events = run.events[: sequence - run.first_sequence + 1]
-    if PRUNED_EVENT in events:
-        return None
     previous_hash = yield from get_chain_hash(state, stream, run.first_sequence - 1)
-    return previous_hash and extend_chain(previous_hash, events)
+    return previous_hash and hash_run_prefix(previous_hash, events, run.seal)
 
 
 def has_position(state: FederationState, position: PeerPosition) -> LogQuery[bool]:
-    """Returns whether the local log and the peer have the same events in a stream, up to `position`.
-
-    If pruning has made either chain hash unavailable, timestamps are compared instead. Events written after a rollback
-    are newer than the events that previously had the same sequence numbers.
-    """
-    stream, sequence, peer_hash, hlc_timestamp = position
-    local_hash = yield from get_chain_hash(state, stream, sequence)
-    if local_hash is not None and peer_hash:
-        return local_hash == peer_hash
-    stream_state = state.streams.get(stream)
-    if stream_state is None or sequence > stream_state.received:
-        return False
-    return hlc_timestamp <= stream_state.index.run_timestamp(stream_state.index.find_run(sequence))
+    """Returns whether the local log and the peer have the same events in a stream, up to `position`."""
+    local_hash = yield from get_chain_hash(state, position.stream, position.sequence)
+    return local_hash is not None and is_same_history(local_hash, position.chain_hash)
 
 
 def answer_find_fork(
@@ -178,7 +170,7 @@ def answer_find_fork(
             common_sequence = yield from find_last_common(state, points)
             response.streams.add(stream=entry.stream, sequence=common_sequence)
         else:
-            response.seals.append((yield from _last_seal(state, stream)))
+            response.seals.append((yield from read_seal(state, stream, state.received(stream))))
     return response
 
 
@@ -203,12 +195,17 @@ def find_last_common(state: FederationState, points: Sequence[PeerPosition]) -> 
     return points[low - 1].sequence if low else 0
 
 
-def _last_seal(state: FederationState, stream: StreamId) -> LogQuery[event_pb2.Seal]:
-    stream_state = state.streams.get(stream)
-    if stream_state is None or not stream_state.received:
-        return event_pb2.Seal()
-    run = yield from read_run(stream_state.index, stream, stream_state.received)
-    return run.seal
+def read_seal(state: FederationState, stream: StreamId, sequence: int) -> LogQuery[event_pb2.Seal]:
+    """Returns the last stored seal at or before event `sequence`, or an empty seal if there is none.
+
+    The index may list more runs than the log has, because pruning joins runs.
+    """
+    while sequence:
+        run = yield from read_run(state.streams[stream].index, stream, sequence)
+        if run.seal.sequence == sequence:
+            return run.seal
+        sequence = run.first_sequence - 1
+    return event_pb2.Seal()
 
 
 def read_run(index: StreamIndex, stream: StreamId, sequence: int) -> LogQuery[event_pb2.Run]:
@@ -337,8 +334,8 @@ def compare(
     for position in diverged_positions:
         if (yield from has_position(state, position)):
             continue  # Another peer delivered the same events during the search.
-        stream, sequence, chain_hash, _ = position
-        last_sequence = forks.get(stream, 0)
+        stream, sequence, chain_hash = position
+        last_sequence = forks.setdefault(stream, event_pb2.Seal()).sequence
         is_fork = last_sequence < received[stream]
         if peer_is_parent:
             if is_fork:
@@ -366,17 +363,21 @@ def compare(
             result.peer_truncations[stream] = last_sequence
         else:
             to_adopt.append((stream, last_sequence, sequence))
-    result.local_truncations = {stream: last_sequence for stream, last_sequence, _ in to_adopt}
+    result.local_truncations = {stream: forks[stream] for stream, _, _ in to_adopt}
     result.adopted_offset = yield from _adopt_peer_events(
         state, to_adopt, peer_is_parent=peer_is_parent
     )
     for position, limit in revoked_limits.items():
-        yield from _compare_revoked(state, position, limit, result)
+        yield from _compare_revoked(state, peer, position, limit, result)
     return result
 
 
 def _compare_revoked(
-    state: FederationState, position: PeerPosition, revoked_end: StreamLimit, result: ForkResult
+    state: FederationState,
+    peer: str,
+    position: PeerPosition,
+    revoked_end: StreamLimit,
+    result: ForkResult,
 ) -> PeerQuery[None]:
     """Adopts the peer's fork of a revoked stream if its hash matches the revocation record, and updates `result`."""
     stream, received = position.stream, state.received(position.stream)
@@ -390,21 +391,25 @@ def _compare_revoked(
         )
     ):
         return
-    common_sequence = (yield from _find_forks(state, [stream]))[stream]
+    common_seal = (yield from _find_forks(state, [stream]))[stream]
+    common_sequence = common_seal.sequence
     # Verify the whole fork before storing it, so that an invalid fork neither grows the log nor closes the session.
     if common_sequence == received or not (
-        yield from _fetch_revoked(state, stream, common_sequence, revoked_end)
+        yield from _fetch_revoked(state, peer, stream, common_sequence, revoked_end)
     ):
         return
     if not (
-        yield from _fetch_revoked(state, stream, common_sequence, revoked_end, adopt_into=result)
+        yield from _fetch_revoked(
+            state, peer, stream, common_sequence, revoked_end, adopt_into=result
+        )
     ):
         raise PeerError(f"the peer switched to a different fork of {stream} during the comparison")
-    result.local_truncations[stream] = common_sequence
+    result.local_truncations[stream] = common_seal
 
 
 def _fetch_revoked(
     state: FederationState,
+    peer: str,
     stream: StreamId,
     after: int,
     revoked_end: StreamLimit,
@@ -412,15 +417,14 @@ def _fetch_revoked(
 ) -> PeerQuery[bool]:
     """Fetches a revoked stream's events from the peer, and returns whether they match the revocation's hash.
 
-    Fetching starts after event `after`. If `adopt_into` is given, the events are also stored. Pruned runs never
-    match, because only a signature from the revoked key could verify them.
+    Fetching starts after event `after`. If `adopt_into` is given, the events are also stored.
     """
     chain_hash = yield from get_chain_hash(state, stream, after)
     while chain_hash and after < revoked_end.last:
         run = yield from _fetch_run_after(stream, after)
         is_key_known = state.keys.has_key(stream.origin.controller, run.seal.key_id)
         if (
-            PRUNED_EVENT in run.events
+            (is_collapsed(run) and not can_vouch_for(peer, stream, state))
             or not _is_continuation(run, stream, after, chain_hash)
             or (is_key_known and not state.keys.is_seal_valid(stream, run.seal))
         ):
@@ -432,10 +436,12 @@ def _fetch_revoked(
                 return False
             if adopt_into.adopted_offset is None:
                 adopt_into.adopted_offset = offset
-        after, chain_hash = (
-            run.seal.sequence,
-            extend_chain(chain_hash, run.events[: revoked_end.last - after]),
-        )
+        if run.seal.sequence > revoked_end.last:
+            chain_hash = hash_run_prefix(
+                chain_hash, run.events[: revoked_end.last - after], run.seal
+            )
+            return is_same_history(chain_hash, revoked_end.chain_hash)
+        after, chain_hash = run.seal.sequence, run.seal.chain_hash
     return chain_hash == revoked_end.chain_hash
 
 
@@ -536,8 +542,8 @@ def _verify_positions(
 
 def plan_parent_truncations(
     state: FederationState, request: sync_pb2.Truncate
-) -> LogQuery[dict[StreamId, int]]:
-    """Validates a parent's truncation request, and returns the last sequence number to keep in each stream.
+) -> LogQuery[dict[StreamId, event_pb2.Seal]]:
+    """Validates a parent's truncation request, and returns the seal of the last event to keep in each stream.
 
     Raises:
         PeerError: If a stream was written in this controller's subtree, where the parent does not resolve forks.
@@ -558,25 +564,15 @@ def plan_parent_truncations(
             )
         stream_state = state.streams.get(stream)
         if stream_state is not None and stream_state.received > position.sequence:
-            streams[stream] = yield from _round_to_run_end(
-                state, stream, stream_state.index.floor_run_end(position.sequence)
-            )
+            streams[stream] = yield from read_seal(state, stream, position.sequence)
     return streams
-
-
-def _round_to_run_end(state: FederationState, stream: StreamId, sequence: int) -> LogQuery[int]:
-    """Rounds `sequence` down to the end of a stored run. Pruning may have merged the runs that the index lists."""
-    if not sequence:
-        return 0
-    run = yield from read_run(state.streams[stream].index, stream, sequence)
-    return sequence if run.seal.sequence == sequence else run.first_sequence - 1
 
 
 def _find_forks(
     state: FederationState, streams: Sequence[StreamId]
-) -> PeerQuery[dict[StreamId, int]]:
-    """Returns the last sequence number shared with the peer in each stream, rounded down to a run boundary."""
-    forks: dict[StreamId, int] = {}
+) -> PeerQuery[dict[StreamId, event_pb2.Seal]]:
+    """Returns the seal of each stream's last run that is shared with the peer."""
+    forks: dict[StreamId, event_pb2.Seal] = {}
     unresolved_ranges = [
         _SearchRange(stream, -1, len(state.streams[stream].index)) for stream in streams
     ]
@@ -589,9 +585,7 @@ def _find_forks(
             for run in search_range.points():
                 sequence = index.last_sequence(run)
                 chain_hash = yield from get_chain_hash(state, search_range.stream, sequence)
-                points.points.add(
-                    sequence=sequence, chain_hash=chain_hash, stamp=index.run_timestamp(run)
-                )
+                points.points.add(sequence=sequence, chain_hash=chain_hash)
         response = yield query
         if not isinstance(response, sync_pb2.ForkFound) or len(response.streams) != len(batch):
             raise PeerError(
@@ -604,7 +598,7 @@ def _find_forks(
                 common_sequence = (
                     index.last_sequence(search_range.common) if search_range.common >= 0 else 0
                 )
-                forks[search_range.stream] = yield from _round_to_run_end(
+                forks[search_range.stream] = yield from read_seal(
                     state, search_range.stream, common_sequence
                 )
         unresolved_ranges = [

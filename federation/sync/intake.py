@@ -156,7 +156,7 @@ class IntakeLimiter:
                 new_events = run.events[
                     max(0, self._state.received(stream) + 1 - run.first_sequence) :
                 ]
-                # Do not count the empty placeholders of pruned events.
+                # Do not count the empty placeholders of collapsed runs.
                 self._budget.charge(
                     category, len(new_events) - new_events.count(b""), sum(map(len, new_events))
                 )

@@ -11,8 +11,8 @@ in log order.
 Slow links use smaller frames. There are only two frame sizes, because a session can resume an interrupted frame only if
 it builds an identical one.
 
-Consecutive runs from the same stream and signing key are joined into one run with the last seal. The receiver then
-verifies one signature for a thousand single-event commits. Event bytes are never modified.
+Consecutive runs with the same stream, signing key and writer epoch are joined into one run with the last seal. The
+receiver then verifies one signature for a thousand single-event commits. Event bytes are never modified.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import NamedTuple
 
-from federation.events.chain import PRUNED_EVENT
+from federation.events.chain import can_join
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Lane, StreamId
 from federation.rules.stream_index import StreamIndex
@@ -103,9 +103,8 @@ class _JoinedRun:
     size: int = 0
     #: Split points in order, at least `PART_BYTES` apart.
     split_points: list[_SplitPoint] = field(default_factory=list)
-    #: True if the run is pruned. Pruned and intact runs are never joined, because the intact events could then no
-    #: longer be verified.
-    is_pruned: bool = False
+    #: Collapsed runs are joined only to each other, because other events could then no longer be verified.
+    is_collapsed: bool = False
     removed_stamp: int = 0
     #: When the events first arrived, or None if the peer does not need to know.
     arrivals: list[event_pb2.Arrival] | None = None
@@ -117,7 +116,7 @@ class _JoinedRun:
                 event_pb2.Arrival(last_sequence=run.seal.sequence, time_ms=time_ms)
             ]
         if (
-            not self.is_pruned
+            not self.removed_stamp
             and self.size - (self.split_points[-1].size if self.split_points else 0) >= PART_BYTES
         ):
             self.split_points.append(_SplitPoint(len(self.events), self.size, self.seal))
@@ -466,11 +465,11 @@ class Outbox:
             events = events[sent_sequence + 1 - first_sequence :]
             first_sequence = sent_sequence + 1
         size_bytes = sum(map(len, events))
-        is_pruned = PRUNED_EVENT in events
+        is_collapsed = not size_bytes
         batch = batches.get(stream)
         if batch is not None and (
-            batch.seal.key_id != seal.key_id
-            or batch.is_pruned != is_pruned
+            not can_join(batch.seal, seal)
+            or batch.is_collapsed != is_collapsed
             or batch.size + size_bytes > MAX_JOINED_BYTES
             or len(batch.events) + len(events) > (self.batch_events or DEFAULT_BATCH_EVENTS)
         ):
@@ -487,7 +486,9 @@ class Outbox:
                 self._flush(batches, flushed_stream, has_backlog)
             batch = None
         if batch is None:
-            batch = batches[stream] = _JoinedRun(stream, first_sequence, seal, is_pruned=is_pruned)
+            batch = batches[stream] = _JoinedRun(
+                stream, first_sequence, seal, is_collapsed=is_collapsed
+            )
             if self._needs_arrival_times(stream):
                 batch.arrivals = []
             self.unacknowledged.add(stream)

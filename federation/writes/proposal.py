@@ -18,7 +18,13 @@ from google.protobuf.message import DecodeError
 from federation.errors import InvalidWrite, WrongState
 from federation.events.aspects import AUDIT, AUTHORITY, DECLARED, GENESIS, KEY_SUCCESSION
 from federation.events.causality import CausalContext, covers, has_seen
-from federation.events.chain import KeyPair, Signer, build_sealed_runs, compute_key_id
+from federation.events.chain import (
+    EPOCH_NONCE_BYTES,
+    KeyPair,
+    Signer,
+    build_sealed_runs,
+    compute_key_id,
+)
 from federation.events.clock import HybridClock
 from federation.events.codec import (
     Term,
@@ -639,8 +645,17 @@ class Proposal:
                 )
             yield stream, write
 
-    def build(self, commit_id: bytes, replica: str, fencing_token: int) -> BuiltCommit:
-        """Signs the staged writes and builds the commit for `state.next_offset`."""
+    def build(
+        self,
+        commit_id: bytes,
+        replica: str,
+        fencing_token: int,
+        epoch_nonce: bytes = bytes(EPOCH_NONCE_BYTES),
+    ) -> BuiltCommit:
+        """Signs the staged writes and builds the commit for `state.next_offset`.
+
+        `epoch_nonce` must change whenever the log may have been rolled back (see `federation.events.chain`).
+        """
         by_stream: dict[StreamId, list[Write]] = {}
         for stream, write in self._iter_audited_writes():
             by_stream.setdefault(stream, []).append(write)
@@ -648,7 +663,7 @@ class Proposal:
         own_runs = []
         for stream, writes in sorted(by_stream.items(), key=lambda item: item[0].lane):
             for run, run_writes in build_sealed_runs(
-                self._signer, stream, self.state.chain_hash(stream), writes
+                self._signer, stream, self.state.chain_hash(stream), writes, epoch_nonce
             ):
                 own_runs.append(run)
                 prepared_runs[(stream, run.first_sequence)] = ReceivedRun(

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from federation.errors import InvalidWrite
+from federation.events.chain import is_collapsed
 from federation.events.codec import Write
 from federation.events.identifiers import Origin, StreamId
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED
@@ -26,8 +27,7 @@ OWN_STREAM_AHEAD = "OWN_STREAM_AHEAD"
 #: Quarantine reason: the events do not continue the local hash chain, because of a fork or tampering.
 CHAIN_MISMATCH = "CHAIN_MISMATCH"
 
-#: Quarantine reason: the run is pruned, but the sender is neither upstream of the receiver nor responsible for the
-#: domain.
+#: Quarantine reason: a collapsed run of a revoked stream came from a peer that cannot vouch for it.
 EVENTS_REMOVED = "EVENTS_REMOVED"
 
 #: Maximum size of a run from a peer. Senders aim for half of this. A larger run could overflow a shared commit.
@@ -128,12 +128,8 @@ def check_received_run(
         or verification.previous_hash != head.chain_hash
     ):
         verification = verify_run(stream, run, head.chain_hash, keys, state.decoder)
-    if not verification.is_intact and not _may_send_pruned(peer, stream, state):
-        # Until the domain is in the tree, it is impossible to tell whether the peer is responsible for it.
-        is_domain_known = state.authority.get_path(stream.domain) is not None
-        return RunDecision(
-            Receipt.QUARANTINED if is_domain_known else Receipt.GAP, run, EVENTS_REMOVED
-        )
+    if is_collapsed(run) and state.limit(stream) and not can_vouch_for(peer, stream, state):
+        return RunDecision(Receipt.QUARANTINED, run, EVENTS_REMOVED)
     if not verification.is_chain_valid:
         return _classify_mismatched_run(peer, stream, run, state, CHAIN_MISMATCH)
     verified = keys.has_key(stream.origin.controller, run.seal.key_id)
@@ -239,11 +235,12 @@ def _classify_mismatched_run(
     return RunDecision(Receipt.GAP if is_genuine else Receipt.QUARANTINED, run, reason)
 
 
-def _may_send_pruned(peer: str, stream: StreamId, state: FederationState) -> bool:
-    """Returns whether `peer` is trusted to send pruned runs, whose events cannot be verified.
+def can_vouch_for(peer: str, stream: StreamId, state: FederationState) -> bool:
+    """Returns whether `peer` is trusted to send collapsed runs of a revoked stream.
 
-    The peer must be upstream of this controller, or have the stream's domain in its subtree. A controller with an empty
-    log trusts any peer, because it does not yet know which controllers serve which domains.
+    With the revoked key, such a run could connect forged events to the revocation's chain hash. The peer must therefore
+    be upstream of this controller, or have the stream's domain in its subtree. A controller with an empty log trusts
+    any peer, because it does not yet know which controllers serve which domains.
     """
     own_domains, peer_domains = (
         state.keys.list_granted_domains(state.controller),

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from federation.errors import InvalidWrite
-from federation.events.chain import extend_chain, has_removed_events
+from federation.events.chain import matches_seal
 from federation.events.codec import EventDecoder, Write, stream_from_message
 from federation.events.identifiers import StreamId
 from federation.rules.keys import KeyRing
@@ -31,17 +31,13 @@ class RunVerification:
     is_seal_valid: bool
     #: The decoded events, or None if any of them is invalid.
     writes: list[Write | None] | None
-    #: False if the run is pruned, in which case its events could not be verified against the hash chain.
-    is_intact: bool = True
 
 
 def verify_run(
     stream: StreamId, run: event_pb2.Run, previous_hash: bytes, keys: KeyRing, decoder: EventDecoder
 ) -> RunVerification:
     """Verifies and decodes a run whose events must continue the hash chain from `previous_hash`."""
-    events = run.events[:]
-    is_intact = extend_chain(previous_hash, events) == run.seal.chain_hash
-    if not is_intact and not has_removed_events(run):
+    if not matches_seal(previous_hash, run):
         return RunVerification(
             run, previous_hash, is_chain_valid=False, is_seal_valid=False, writes=None
         )
@@ -50,8 +46,7 @@ def verify_run(
         previous_hash,
         is_chain_valid=True,
         is_seal_valid=keys.is_seal_valid(stream, run.seal),
-        writes=try_decode_run(stream, run, events, decoder),
-        is_intact=is_intact,
+        writes=try_decode_run(stream, run, run.events[:], decoder),
     )
 
 

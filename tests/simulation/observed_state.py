@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from federation.events.chain import PRUNED_EVENT, Verifier
+from federation.events.chain import Verifier, is_pruned
 from federation.events.codec import Write
 from federation.events.identifiers import StreamId
 from federation.rules.restrictions import KnownInvalidations
@@ -60,7 +60,7 @@ class ObservedState(FederationState):
         self._removed.update(
             (stream, number)
             for number, event in enumerate(run.events, run.first_sequence)
-            if event == PRUNED_EVENT
+            if is_pruned(event)
         )
         super()._append_run(stream, run, decoded, commit, applied)
 

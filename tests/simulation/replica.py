@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from federation.errors import FederationError
+from federation.events.chain import EPOCH_NONCE_BYTES
 from federation.events.clock import HybridClock
 from federation.events.identifiers import Identity, Origin
 from federation.rules.restrictions import KnownInvalidations
@@ -76,6 +77,7 @@ class Replica:
         self.paused = False
         self.is_leader = False
         self.token = 0
+        self._epoch_nonce = bytes(EPOCH_NONCE_BYTES)
         self.clock = HybridClock()
         self.endpoints: list[Endpoint] = []
         self.state = self._fresh_state()
@@ -169,6 +171,7 @@ class Replica:
         if self.is_leader:
             self.step_down()  # It was paused at the end of its last leadership, so its sessions have ended.
         self.token = self.controller.log.elect()
+        self._epoch_nonce = self.world.events.to_bytes(EPOCH_NONCE_BYTES, "big")
         self._catch_up()
         self._settle()
         self.clock = HybridClock(self.state.clock)
@@ -257,9 +260,13 @@ class Replica:
             reappend(proposal, [controller.log.commits[offset] for offset in due])
             self.commit_now(proposal)
 
+    def _build(self, proposal: Proposal) -> BuiltCommit:
+        commit_id = self.world.events.to_bytes(8, "big")
+        return proposal.build(commit_id, self.name, self.token, self._epoch_nonce)
+
     def commit_now(self, proposal: Proposal) -> None:
         """Appends and applies a proposal without a delay. No other write may be in progress."""
-        built = proposal.build(self.world.events.to_bytes(8, "big"), self.name, self.token)
+        built = self._build(proposal)
         self.controller.log.append(self.token, built)
         self._note_commit(built, self.state, proposal.identity.origin)
         self.state.apply(built.commit.offset, built.commit, built.prepared)
@@ -304,7 +311,7 @@ class Replica:
             if self._waiting:
                 self.later(0, self._commit_next)
             return
-        built = proposal.build(self.world.events.to_bytes(8, "big"), self.name, self.token)
+        built = self._build(proposal)
         self.in_flight = (built, gathered)
         known = (self.state, proposal.identity.origin)
         self.world.after(self.world.between(1, 6), self._reach_log, self._life, built, known)
@@ -398,7 +405,15 @@ class Replica:
         self.in_flight = None
         before = self.controller.origin(self.state)
         applied = self.state.apply(built.commit.offset, built.commit, built.prepared)
-        if self.state.validity.needs_rebuild or self.controller.origin(self.state) != before:
+        # A leader that can sign again starts a new leadership term, which begins by reappending.
+        can_reappend = (
+            self.state.reappend_queue.next_offsets(1) and not self.proposal().signing_blocked
+        )
+        if (
+            self.state.validity.needs_rebuild
+            or self.controller.origin(self.state) != before
+            or can_reappend
+        ):
             for answer, _ in gathered:
                 answer(None, NotLeader())
             self._begin_anew()

@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError
 from controller.eventlog.port import EMPTY_HASH, hash_after
 from controller.pki.signing_keys import SigningKeys
 from federation.errors import InvalidWrite
-from federation.events.chain import PRUNED_EVENT, chain_start, matches_seal, seal_message
+from federation.events.chain import chain_start, is_pruned, matches_seal, seal_message
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
 from federation.state.audit_gaps import AuditGapFinder
@@ -171,7 +171,7 @@ class LogVerification:
         # Continue from the signed hash, so that one changed event does not make all later runs fail.
         check.chain_hash = run.seal.chain_hash
         check.sequence = last_sequence
-        removed_count = sum(event == PRUNED_EVENT for event in run.events)
+        removed_count = sum(map(is_pruned, run.events))
         check.events += len(run.events) - removed_count
         check.removed_events += removed_count
         check.seals += 1

@@ -30,7 +30,7 @@ from federation.sync.fork_search import (
 )
 from federation.sync.link_scope import LinkScope
 from federation.writes.repair import adopt, truncate
-from souverix.internal.v1 import bundle_pb2
+from souverix.internal.v1 import bundle_pb2, event_pb2
 
 
 async def detect_rollback(replica: Replica, fork_detector: BundleForkDetector, peer: str) -> None:
@@ -90,7 +90,7 @@ async def require_no_repair(
 
 async def _find_rejected_forks(
     replica: Replica, manifest: bundle_pb2.Manifest
-) -> dict[StreamId, int]:
+) -> dict[StreamId, event_pb2.Seal]:
     """Returns the last event to keep in each local stream fork that the parent has rejected."""
     try:
         return await search_log(
@@ -126,7 +126,10 @@ async def _start_incarnation(replica: Replica, lost_incarnation: str, peer: str)
 
 
 async def _truncate(
-    replica: Replica, streams: dict[StreamId, int], peer: str, adopted_offset: int | None = None
+    replica: Replica,
+    streams: dict[StreamId, event_pb2.Seal],
+    peer: str,
+    adopted_offset: int | None = None,
 ) -> NoReturn:
     """Truncates forked streams, and raises an error that asks for the bundle to be imported again."""
     journal = replica.journal()

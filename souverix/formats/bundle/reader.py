@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from google.protobuf.message import DecodeError
 
 from federation.errors import InvalidWrite
-from federation.events.chain import compute_key_id, matches_seal
+from federation.events.chain import EPOCH_BYTES, compute_key_id, matches_seal
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
 from federation.rules.key_proofs import KeyName, KeyProof, find_proof
@@ -310,7 +310,7 @@ def _check_manifest(manifest: bundle_pb2.Manifest) -> None:
         if (
             stream in seen_streams
             or not 1 <= stream_range.first_sequence <= stream_range.last_sequence
-            or len(stream_range.chain_hash) != HASH_BYTES
+            or len(stream_range.chain_hash) not in (HASH_BYTES, HASH_BYTES + EPOCH_BYTES)
         ):
             raise InvalidBundle(
                 BundleErrorReason.MALFORMED, f"invalid event range for stream {stream}"

@@ -263,7 +263,7 @@ def test_second_pass_reuses_verification_results(
     def refuse(*_: object) -> bool:
         raise AssertionError("a chain or a seal was computed again")
 
-    monkeypatch.setattr("federation.writes.run_verification.extend_chain", refuse)
+    monkeypatch.setattr("federation.writes.run_verification.matches_seal", refuse)
     monkeypatch.setattr(root.state.keys.verifier, "verify", refuse)
     new = [run for run in runs if run.seal.sequence > held_of(root, run)]
     assert len(new) >= 5

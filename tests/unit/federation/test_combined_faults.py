@@ -99,7 +99,9 @@ def test_bundle_of_the_parent_repairs_the_fork_of_a_descendant(tree: Tree) -> No
 
     search = detector.compare()
     assert read_on(search, region.read) == run
-    assert read_on(search, region.read, 0).local_truncations == {stream: run.first_sequence - 1}
+    assert (
+        read_on(search, region.read, 0).local_truncations[stream].sequence == run.first_sequence - 1
+    )
 
 
 def test_write_wins_and_is_announced_once_its_term_arrives(tree: Tree) -> None:

@@ -30,6 +30,10 @@ def stream_of(controller: MemoryController, incarnation: str = "1") -> StreamId:
     return StreamId(controller.identity.domain, origin, Lane.CONTROL)
 
 
+def kept_sequences(truncations: dict[StreamId, event_pb2.Seal]) -> dict[StreamId, int]:
+    return {stream: seal.sequence for stream, seal in truncations.items()}
+
+
 def forget(controller: MemoryController, *written: str) -> int:
     """Has a controller write versions and forget them; returns where its log ended before."""
     end = len(controller.commits)
@@ -99,7 +103,9 @@ def test_writes_after_the_rollback_are_concurrent_with_recovered_events(
     side, other = (below, above) if controller is region else (above, below)
     assert side.comparison is not None
     stream = stream_of(controller)
-    assert side.comparison.local_truncations == {stream: controller.state.received(stream) - 3}
+    assert kept_sequences(side.comparison.local_truncations) == {
+        stream: controller.state.received(stream) - 3
+    }
 
     one, two = repaired(side, other)
     assert one.session.is_in_sync
@@ -136,7 +142,7 @@ def test_a_fork_is_found_in_a_long_stream(root: MemoryController, region: Memory
     region.go_on_after("1")
     below, _ = connected(region, root)
     assert below.comparison is not None
-    assert below.comparison.local_truncations == {stream_of(region): 217}
+    assert kept_sequences(below.comparison.local_truncations) == {stream_of(region): 217}
 
 
 @pytest.fixture
@@ -166,7 +172,7 @@ def give_up_a_version(
     below, _ = connected(region, root)
     assert below.comparison is not None
     found, stream = below.comparison, stream_of(region)
-    fork = found.local_truncations[stream]
+    fork = found.local_truncations[stream].sequence
     adopted_offset = found.adopted_offset if is_pinned else None
     region.submit(lambda p: truncate(p, found.local_truncations, root.name, adopted_offset))
     region.go_on_after(region.identity.incarnation)
@@ -186,7 +192,7 @@ def test_version_dropped_in_favor_of_the_parents_is_not_restored_by_a_child(
         {},
         {stream: fork},
     )
-    zone.submit(lambda p: truncate(p, {stream: fork}, region.name))
+    zone.submit(lambda p: truncate(p, {stream: event_pb2.Seal(sequence=fork)}, region.name))
     connected(zone, region)
     connected(region, root)
     connected(zone, region)
@@ -285,7 +291,7 @@ def test_parent_cannot_truncate_streams_written_downstream(
     said = sync_pb2.Truncate()
     said.streams.add(stream=stream_to_message(stream_of(root)), sequence=0)
     found = read_on(plan_parent_truncations(region.state, said), region.read)
-    assert found == {stream_of(root): 0}
+    assert kept_sequences(found) == {stream_of(root): 0}
 
 
 def write_two_versions(region: MemoryController, root: MemoryController) -> None:

@@ -334,7 +334,7 @@ def test_a_revocation_survives_a_repair_that_replaces_the_declaration_of_its_dom
     region, stream = tree.region, StreamId(ZONE, tree.region.identity.origin, Lane.CONTROL)
     region.go_on_after("1")
     sealed = region.expel(tree.zone.name)
-    region.submit(lambda p: truncate(p, {stream: 0}, tree.root.name))
+    region.submit(lambda p: truncate(p, {stream: event_pb2.Seal()}, tree.root.name))
     assert (
         region.replayed().validity.restrictions.revoked_incarnation(tree.zone.name)
         == sealed.incarnation

@@ -8,14 +8,15 @@ import pytest
 
 from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import ACTUAL_STATE, PRUNED_VALUE_REQUEST
-from federation.events.chain import PRUNED_EVENT
+from federation.events.chain import PRUNED_EVENT, build_placeholder, matches_seal
 from federation.events.codec import Write, dot_to_message, stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.state.state import FederationState
 from federation.storage.retention import SupersededEventFinder, can_prune_stream, prune_commits
-from federation.sync.fork_search import PeerPosition, has_position
+from federation.sync.fork_search import PeerPosition, has_position, read_run, read_seal
 from federation.writes import pruned_values
 from federation.writes.receipt import EVENTS_REMOVED, Receipt
+from federation.writes.repair import truncate
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import node_pb2
 from tests.components import app_state, running_app
@@ -141,40 +142,103 @@ def test_rolled_back_log_recovers_its_values_from_a_pruned_log(
     assert view(region.state) == before
 
 
-def test_pruned_runs_are_accepted_only_from_authorized_peers(
+def test_a_restored_parent_recovers_pruned_history_from_a_child(
+    root: MemoryController, region: MemoryController
+) -> None:
+    connected(region, root)
+    end = len(root.commits)
+    for number in range(5):
+        report(root, f"v{number}")
+    assert keep_days(root, -1) == 4
+    region.now_ms = root.now_ms
+    connected(region, root)
+    before = view(root.state)
+    root.set_back(end)
+    root.go_on_after("1")
+
+    connected(region, root)
+
+    assert view(root.state) == before
+
+
+def test_the_remaining_events_of_a_pruned_run_are_verified(
+    root: MemoryController, region: MemoryController
+) -> None:
+    pruned, kept = report(root, "v1").raw, report(root, "v2").raw
+    [last] = root.commits[-1].runs
+
+    def receive(*events: bytes) -> Receipt:
+        run = event_pb2.Run(stream=last.stream, first_sequence=1, events=events, seal=last.seal)
+        return region.submit(lambda p: p.receive(root.name, run))
+
+    for placeholder in (PRUNED_EVENT, build_placeholder(pruned)):
+        assert receive(placeholder, kept.replace(b"v2", b"v3")) is not Receipt.ACCEPTED
+    assert receive(build_placeholder(pruned), kept) is Receipt.ACCEPTED
+
+
+def test_control_events_cannot_be_presented_as_pruned(region: MemoryController) -> None:
+    previous_hash = region.state.chain_hash(reports_of(region)._replace(lane=Lane.CONTROL))
+    region.write_policy("region-a", "v1")
+    run = region.commits[-1].runs[0]
+    assert matches_seal(previous_hash, run)
+    for placeholder in (build_placeholder(run.events[0]), PRUNED_EVENT):
+        run.events[0] = placeholder
+        assert not matches_seal(previous_hash, run)
+
+
+def test_a_child_cannot_vouch_for_collapsed_runs_of_a_revoked_stream(
     root: MemoryController, region: MemoryController
 ) -> None:
     zone = controller_below(region, "zone-control", "zone")
     connected(region, root)
-    first = report(root, "v1", node="at-the-top")
-    report(root, "v2", node="at-the-top")
-    [last] = root.commits[-1].runs
-    run = event_pb2.Run(
-        stream=last.stream,
-        first_sequence=first.sequence,
-        events=[PRUNED_EVENT, last.events[0]],
-        seal=last.seal,
-    )
-    # A zone could invent what is left of the events of a domain above it.
-    assert region.submit(lambda p: p.receive(zone.name, run)) is Receipt.QUARANTINED
-    assert region.last_applied is not None
-    assert region.last_applied.quarantined == [(reports_of(root), EVENTS_REMOVED)]
-    assert region.submit(lambda p: p.receive(root.name, run)) is Receipt.ACCEPTED
+    stream = reports_of(region)
+    report(region, "v1")
+    [run] = region.commits[-1].runs
+    run.events[0] = PRUNED_EVENT
+    positions = {
+        each: (progress.received, progress.chain_hash)
+        for each, progress in region.state.own_streams().items()
+    }
+    root.expel(region.name, positions)
+
+    assert root.submit(lambda p: p.receive(zone.name, run)) is Receipt.QUARANTINED
+    assert root.last_applied is not None
+    assert root.last_applied.quarantined == [(stream, EVENTS_REMOVED)]
 
 
-@pytest.mark.parametrize("written_after_the_restore", [False, True])
-def test_forks_are_detected_where_hashes_are_unknown(
-    region: MemoryController, written_after_the_restore: bool
+@pytest.mark.parametrize("is_forked", [False, True])
+def test_forks_are_detected_among_pruned_events(
+    root: MemoryController, region: MemoryController, is_forked: bool
 ) -> None:
-    third = [report(region, f"v{number}") for number in range(9)][2]
-    stream, stamp = reports_of(region), third.stamp
-    keep_days(region, 1)
-    if written_after_the_restore:
-        stamp = region.clock.read(region.now_ms)
-    position = PeerPosition(stream, third.sequence, b"x" * 32, stamp)
-    assert (
-        read_on(has_position(region.state, position), region.read) is not written_after_the_restore
-    )
+    report(region, "common")
+    end, stream = len(region.commits), reports_of(region)
+    report(region, "only at the root", node="n2" if is_forked else "n1")
+    root.receive_from(region)
+    if is_forked:
+        region.set_back(end)
+    for number in range(5):
+        report(region, f"v{number}")
+    keep_days(region, -1)
+
+    position = PeerPosition(stream, 2, root.state.chain_hash(stream))
+    assert read_on(has_position(region.state, position), region.read) is not is_forked
+    run = read_on(read_run(region.state.streams[stream].index, stream, 3), region.read)
+    receipt = root.submit(lambda p: p.receive(region.name, run))
+    assert receipt is (Receipt.GAP if is_forked else Receipt.ACCEPTED)
+
+
+def test_a_truncation_splits_runs_that_were_joined_meanwhile(
+    root: MemoryController, region: MemoryController
+) -> None:
+    for number in range(5):
+        report(region, f"v{number}")
+    stream = reports_of(region)
+    seal = read_on(read_seal(region.state, stream, 2), region.read)
+    keep_days(region, -1)
+
+    region.submit(lambda p: truncate(p, {stream: seal}, root.name))
+
+    assert (region.state.received(stream), region.state.chain_hash(stream)) == (2, seal.chain_hash)
 
 
 def test_sequence_numbers_are_preserved(region: MemoryController) -> None:

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from controller.replica.replica import Replica
 from controller.rpc.paging import build_invalid_token_error
-from federation.events.chain import PRUNED_EVENT
+from federation.events.chain import PRUNED_EVENT, is_pruned
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
 from federation.state.state import FederationState
@@ -133,8 +133,8 @@ def _iter_entries(state: FederationState, commit: event_pb2.Commit) -> Iterator[
     for run, dropped_by in state.validity.truncations.runs(commit):
         location = commit.offset, commit.time_ms, stream_from_message(run.stream)
         sequence, is_truncated = run.first_sequence, dropped_by is not None
-        for is_pruned, events in groupby(run.events, PRUNED_EVENT.__eq__):
-            if is_pruned:
+        for are_pruned, events in groupby(run.events, is_pruned):
+            if are_pruned:
                 pruned_count = len(list(events))
                 yield LogEntry(*location, sequence, PRUNED_EVENT, pruned_count, is_truncated)
                 sequence += pruned_count

@@ -21,6 +21,7 @@ from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.state.dropped_events import MAX_EXAMPLES
 from federation.state.state import FederationState
 from federation.writes.repair import truncate
+from souverix.internal.v1 import event_pb2
 from souverix.v1 import policy_pb2
 from tests.federation_fixture import controller_below, root_controller
 from tests.federation_store import MemoryStore
@@ -51,7 +52,9 @@ async def test_dropped_events_are_reported_until_recovered(tmp_path: Path) -> No
         await zone.write(Key(ZONE, "policies/between", POLICY), policy_pb2.PolicySpec())
         await top.receive_from(zone)
         with contextlib.suppress(JournalError):  # The replica must replay its log.
-            await top.submit(lambda proposal: truncate(proposal, {STREAM: 0}, "a-peer"))
+            await top.submit(
+                lambda proposal: truncate(proposal, {STREAM: event_pb2.Seal()}, "a-peer")
+            )
         await top.stop()
         await top.start(top.state.validity.invalidations_to_preload())
 
@@ -80,7 +83,7 @@ def test_a_checkpoint_keeps_the_newest_dropped_events(monkeypatch: pytest.Monkey
     for number in range(remembered + 5):
         zone.write_policy(ZONE, "v1", subject=f"policies/p{number}", principal="controller:zone")
     root.receive_from(zone)
-    root.submit(lambda proposal: truncate(proposal, {STREAM: 0}, "a-peer"))
+    root.submit(lambda proposal: truncate(proposal, {STREAM: event_pb2.Seal()}, "a-peer"))
 
     arguments = (root.name, root.state.keys.verifier, root.root_signer.public_key)
     store, state = MemoryStore(), FederationState(*arguments, root.state.validity.preloaded)
