@@ -117,7 +117,10 @@ class Courier:
 
     def _get_inputs(self, way: _Direction) -> object:
         logs = [(len(each.log.commits), each.log.token) for each in (way.sender, way.receiver)]
-        return logs, way.sender.ledger.data, way.error
+        # The ledger's times are left out, because each import changes them, and the courier would never be idle.
+        peer = way.sender.ledger.peer(way.receiver.name) or bundle_pb2.LedgerPeer()
+        known = bundle_pb2.LedgerPeer(held=peer.held, rejected_versions=peer.rejected_versions)
+        return logs, known.SerializeToString(), way.error
 
     def _carry(self, direction: int) -> None:
         fleet, world, way = self._fleet, self._fleet.world, self._directions[direction]
