@@ -188,8 +188,17 @@ class OpenEnrollment:
         """Checks that an unknown node may enroll now, and returns the domain in which it will be created.
 
         Raises:
-            ConnectionRejected: If enrollment is closed, unavailable or rate-limited.
+            ConnectionRejected: If enrollment is closed, unavailable or rate-limited, or the node is not new.
         """
+        fence = hello.highest_fence
+        if fence.controller == journal.identity.controller and fence.placement_epoch > 1:
+            # A new node would collide with the original, which is back in its old domain with all its settings.
+            raise ConnectionRejected(
+                nodelink_pb2.LINK_END_UNKNOWN_NODE,
+                f"node {hello.node} was moved here, but this controller has lost the move; see "
+                "'souverixctl get attention --kind stray-agent'",
+                REJECTED_RETRY_S,
+            )
         if not self.is_open:
             raise ConnectionRejected(
                 nodelink_pb2.LINK_END_UNKNOWN_NODE,

@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Any
 
 from controller.auth.client_identity import CertificateAuthenticator
+from controller.fleet.attention.signals import StrayAgent
 from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.connectivity.table import Disconnect
 from controller.fleet.connectivity.timing import LinkTiming
@@ -34,6 +35,7 @@ from controller.nodelink.links import Links
 from controller.nodelink.replays import ReplayTracker
 from controller.nodelink.reports import report_pacer
 from controller.nodelink.staging import SuspendedReplays
+from controller.nodelink.stray_agents import StrayAgents
 from controller.nodelink.suspended_fragments import SuspendedFragments
 from controller.nodelink.trust_updates import TrustUpdates
 from controller.replica.blobs import BlobStore
@@ -93,6 +95,7 @@ class LinkManager:
         self.replays = ReplayTracker()
         self.incidents = IncidentRecorder(time.monotonic())
         self.duplicate_agents = DuplicateAgents()
+        self.stray_agents = StrayAgents()
         #: The nodes whose link may have an unresolved `duplicate_attempt`.
         self._contested_nodes: set[str] = set()
         self.verifier = Ed25519Verifier()
@@ -109,6 +112,10 @@ class LinkManager:
     def is_serving(self) -> bool:
         """Whether agents are accepted, which requires this replica to be the leader and the service to be running."""
         return self.journal is not None and self.replica.is_leader
+
+    def list_stray_agents(self) -> list[StrayAgent]:
+        """Returns the agents that keep calling although this controller does not serve their nodes."""
+        return list(self.stray_agents.iter_signals(self.replica.state, time.monotonic()))
 
     def reset(self) -> None:
         """Discards the replay state and background tasks of the previous leadership term."""

@@ -20,7 +20,12 @@ from controller.auth.oidc import OidcAuthenticator
 from controller.auth.revocation_check import RevocationCheck
 from controller.config.moves import read_moves
 from controller.eventlog.archive.archived_log import ArchivedLog
-from controller.fleet.attention.signals import ProviderKeysSignal, Signals
+from controller.fleet.attention.signals import (
+    IncompleteBundle,
+    ProviderKeysSignal,
+    Signals,
+    StrayAgent,
+)
 from controller.fleet.supply.other_releases import find_delta_base_digests
 from controller.nodelink.relay.service import RelayLinkService
 from controller.nodelink.service import NodeLinkService
@@ -124,11 +129,13 @@ class Host:
         ledger = BundleLedger(config.controller.data_dir / BUNDLES_DIRECTORY)
         self.before_serving(lambda: asyncio.to_thread(ledger.load))
         replica.set_bundle_history(ledger.peer)
+        self.signals.provide(IncompleteBundle, ledger.list_incomplete_bundles)
         #: Holds the record of the bundles exchanged with each peer.
         self.ledger_handover = LedgerHandover(replica, ledger)
         self.pending_changes = PendingChanges(replica, links, self.ledger_handover)
 
         self.node_links = NodeLinkService(replica, self.blobs, authenticator)
+        self.signals.provide(StrayAgent, self.node_links.link_manager.list_stray_agents)
         self.relay_links = RelayLinkService(self.node_links.link_manager)
         self.listeners.add_streams(
             nodelink_pb2_grpc.add_NodeLinkServiceServicer_to_server, self.node_links

@@ -57,6 +57,11 @@ def get_generation(incarnation: str) -> str:
     return incarnation.partition("-")[0]
 
 
+def get_restore_number(incarnation: str) -> str:
+    """Returns an incarnation's restore number, or "" if it has none."""
+    return incarnation.partition("-")[2]
+
+
 def is_restored(incarnation: str) -> bool:
     """Returns whether an incarnation was started by a restore or a repair, rather than by a key grant."""
     return "-" in incarnation

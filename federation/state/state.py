@@ -35,6 +35,7 @@ from federation.events.identifiers import B, Dot, Key, Lane, Origin, StreamId, a
 from federation.events.incarnations import (
     FIRST_INCARNATION,
     get_generation,
+    get_restore_number,
     get_waiting_incarnation,
     move_to_generation,
 )
@@ -219,8 +220,12 @@ class FederationState:
     def get_own_incarnation(self, at_least: str = "") -> str:
         """Returns the lowest incarnation, from `at_least` on, under which the log allows this controller to write."""
         streams = self.stream_directory.list_written_by(self.controller)
-        used = (stream.origin.incarnation for stream in streams)
-        return self.apply_key_grants(max(at_least, self.get_minimum_incarnation(), *used))
+        used = {stream.origin.incarnation for stream in streams}
+        incarnation = max(at_least, self.get_minimum_incarnation(), *used)
+        # Until a stream has it, the restore number is the only evidence of a restore, and must outlast a revocation.
+        if get_restore_number(at_least) > max(map(get_restore_number, (incarnation, *used))):
+            incarnation = move_to_generation(at_least, get_generation(incarnation))
+        return self.apply_key_grants(incarnation)
 
     def apply_key_grants(self, incarnation: str) -> str:
         """Moves a revoked controller's incarnation to its new key generation, once that has been granted.

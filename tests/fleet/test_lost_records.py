@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
+
+from controller.nodelink.stray_agents import GRACE_PERIOD_S, RETENTION_S
+from souverix.node.main import main as souverix_node
 from souverix.v1.node_pb2 import MoveNodeRequest
-from tests.fleet.fleet import Fleet
+from tests.fleet.fleet import Controller, Fleet
 from tests.fleet.replacement import rebuild
 from tests.fleet.replication import create_nodes, create_policy, policies
+from tests.fleet.runtime import run_command
 
 SETTLE_S = 70
 
@@ -69,3 +74,78 @@ def test_a_node_survives_a_restore_that_recovers_half_of_its_move(fleet: Fleet) 
 
     assert root.node_ids() == ["n-0"]
     assert target.node_ids() == ["n-0"]
+
+
+@pytest.mark.parametrize(
+    ("origin", "remedy"), [("sibling", "repeat the move"), ("parent", "join the old domain")]
+)
+def test_an_agent_that_followed_a_wholly_lost_move_is_reported_and_recovers(
+    fleet: Fleet, origin: str, remedy: str
+) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    source = fleet.add_controller("source") if origin == "sibling" else root
+    node = fleet.add_node("n1", source)
+    fleet.advance(seconds=5)
+
+    def join(controller: Controller) -> None:
+        node.stop()
+        node.upstream = controller
+        node.configure(
+            {"controllers": [controller.address], "enrollment": [controller.enrollment_address]}
+        )
+        files = ("--config", node.settings_file, "--state-dir", node.data_dir)
+        run_command(
+            souverix_node, ("join", controller.create_token("--node", "n1"), "--replace", *files)
+        )
+        node.start()
+        fleet.advance(seconds=10)
+
+    backups = {each.name: (each, each.back_up()) for each in (root, source, zone)}.values()
+    root.ctl("set placement n1 --domain zone")
+    fleet.advance(seconds=3 * GRACE_PERIOD_S)
+    [item] = source.attention("STRAY_AGENT")
+    assert item.next_step == "souverixctl create token zone --node n1"
+    join(zone)
+    assert zone.node_ids("mode = LIVE") == ["n1"]
+
+    for controller, _ in backups:
+        controller.stop()
+    for controller, backup in backups:
+        controller.restore(backup)
+    fleet.advance(seconds=3 * GRACE_PERIOD_S)
+    root.confirm_membership()
+    [item] = zone.attention("STRAY_AGENT")
+    assert "repeat the move" in item.cause
+
+    if remedy == "repeat the move":
+        root.ctl("set placement n1 --domain zone")
+        fleet.advance(seconds=SETTLE_S)
+    else:
+        join(source)
+        fleet.advance(seconds=RETENTION_S + SETTLE_S)
+
+    assert "SUCCEEDED" in root.ctl("command ping n1 --wait --ttl 10s -o json").out
+    assert not zone.attention("STRAY_AGENT")
+
+
+def test_a_site_asks_for_a_full_bundle_after_losing_acknowledged_events(fleet: Fleet) -> None:
+    root, site = fleet.root, fleet.add_air_gapped_controller("site")
+    root.send_bundle(site)
+    site.admin = root.admin
+    backup = site.back_up()
+    create_policy(root, "global/first")
+    root.send_bundle(site)
+    site.send_bundle(root)
+    site.restore(backup)
+    create_policy(root, "global/second")
+
+    assert root.send_bundle(site, code=None).code
+    site.restart()
+    fleet.advance(seconds=10)
+    [item] = site.attention("BUNDLE_INCOMPLETE")
+    assert item.next_step == f"souverixctl bundle export --to {site.id} --full --out DIR"
+
+    root.send_bundle(site, "--full")
+    fleet.advance(seconds=SETTLE_S)
+    assert sorted(policies(site, "global")) == ["first", "second"]
+    assert not site.attention("BUNDLE_INCOMPLETE")

@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from functools import partial
 
-from controller.features.attention.probes.streams import STREAM_WAITING, check_streams
+from controller.features.attention.checks.controllers import check_recovery_mode, check_revocation
+from controller.features.attention.probes.grants import INACTIVE_KEY_REASONS
+from controller.features.attention.probes.streams import check_streams
+from controller.features.attention.state_check import CheckContext, DomainCheck
 from controller.features.peers.unapplied_batches import find_unapplied_batches
 from controller.fleet import recovery
 from controller.fleet.attention.rules import AttentionLimits
 from federation.events.aspects import KEY_GRANT, RUN_DECISION
 from federation.events.codec import stream_from_message
-from federation.state.moves import PAUSE_REASONS
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import build_key_grant
 from federation.writes.transfers import authority_key, plan_transfer
@@ -50,20 +52,17 @@ def follow_attention_items(fleet: Fleet, settle: Callable[[], None]) -> None:
 def _iter_actions(fleet: Fleet) -> Iterator[Action]:
     """Yields the requested actions, upstream first."""
     # The item of any other controller in recovery mode says that it ends the mode by catching up with its parent.
-    if fleet.leaders[leader_of(fleet.root)].is_recovering:
+    if _list_next_steps(check_recovery_mode, fleet.root, fleet.root.domain):
         yield "confirms the membership", fleet.root, confirm_membership
     for each in fleet.members[1:]:
-        parent, reason = (
-            fleet.controller_of_domain[each.parent_domain],
-            leader_of(each).proposal().signing_blocked,
+        parent = fleet.controller_of_domain[each.parent_domain]
+        # An air-gapped controller may not know of its revocation, and a restored parent may have forgotten it.
+        needs_replacement = any(
+            "--replace" in step
+            for at in (parent, each)
+            for step in _list_next_steps(check_revocation, at, each.domain)
         )
-        # An air-gapped controller may not know of its revocation. Its sync is then overdue, and the import says why.
-        is_rejected = (
-            each.courier
-            and each.courier.error
-            and not each.find_granted_key(leader_of(parent).state)
-        )
-        if is_rejected or (reason and reason not in PAUSE_REASONS):
+        if needs_replacement or leader_of(each).proposal().signing_blocked in INACTIVE_KEY_REASONS:
             command = partial(grant_key, child=each)
             yield from _ask_parent(parent, each.domain, f"grants {each.name} a key", command)
     for each in fleet.members:
@@ -73,8 +72,14 @@ def _iter_actions(fleet: Fleet) -> Iterator[Action]:
                 case [_, _, "transfer-authority", domain, "--to", master, *_]:
                     command = partial(_repeat_transfer, domain=domain, master=master)
                     yield from _ask_parent(each, domain, f"repeats a transfer of {domain}", command)
-                case [_, _, "unapplied-batches", _, domain] if item.kind is STREAM_WAITING:
+                case [_, _, "unapplied-batches", _, domain] if "accept them" in item.message:
                     yield from _accept_batches(each, domain)
+
+
+def _list_next_steps(check: DomainCheck, at: Controller, domain: str) -> list[str]:
+    """Returns the commands that a controller's attention items of one check suggest for a domain."""
+    context = CheckContext(leader_of(at).state, AttentionLimits(), at.domain, LATER_MS, lambda _: 0)
+    return [item.next_step for item in check.evaluate(context, domain).conditions]
 
 
 def _accept_batches(at: Controller, domain: str) -> Iterator[Action]:

@@ -73,7 +73,7 @@ class Bundle(NamedTuple):
 class _Direction:
     sender: Controller
     receiver: Controller
-    #: Why the last import failed. Its message asks for `--full`.
+    #: Why the last import failed.
     error: str = ""
     #: What the last completed import depended on. Until that changes, another bundle would have the same result.
     inputs: object = None
@@ -135,7 +135,9 @@ class Courier:
         ):
             return
         positions = way.sender.ledger.acknowledged_positions(way.receiver.name, exporter.state)
-        is_full = way.error or (not fleet.healed and world.happens(FULL))
+        # Bundles travel routinely. The receiver's `bundle-incomplete` attention item asks for `--full`.
+        incomplete = {each.peer for each in way.receiver.ledger.list_incomplete_bundles()}
+        is_full = way.sender.name in incomplete or (not fleet.healed and world.happens(FULL))
         bundle = export_bundle(exporter, way.receiver, {} if is_full else positions)
 
         def record(error: str) -> None:
@@ -247,6 +249,7 @@ def _import(at: Replica, bundle: Bundle) -> Generator[list[Decide], list[Any], s
         return error
     skipped = forks.skipped
     if gaps := checker.missing.keys() - skipped:
+        ledger.record_incomplete_bundle(sender.name, 0)
         return f"events of {min(gaps)} are missing"
     if checker.new_events or checker.has_new_collision:
         sender.fleet.history.figures.bundles += 1
@@ -274,6 +277,8 @@ def _repair(
     if result.local_truncations:
         yield [lambda p: truncate(p, result.local_truncations, peer, result.adopted_offset)]
         return REPAIRING
+    if forks.needs_full_bundle or forks.unresolved:
+        at.controller.ledger.record_incomplete_bundle(peer, 0)
     if forks.needs_full_bundle:
         return "the fork is not in the bundle"
     return f"{forks.unresolved[0]} has forked" if forks.unresolved else ""

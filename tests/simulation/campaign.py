@@ -40,6 +40,9 @@ SCENARIOS: dict[str, Callable[..., Figures]] = {
     "disasters": play_disaster,
 }
 
+#: The fault kinds that a scenario does not combine with the others, and leaves out of its table of pairs.
+SEPARATE_KINDS = {"rollouts": {"retirement"}}
+
 
 @dataclass(frozen=True, slots=True)
 class Failure:
@@ -60,6 +63,7 @@ class Failure:
 class Summary:
     """The results of a range of seeds."""
 
+    scenario: str = "faults"
     seeds: int = 0
     seconds: float = 0.0
     figures: Figures = field(default_factory=Figures)
@@ -72,14 +76,19 @@ class Summary:
         self.failures.extend(other.failures)
 
     @property
+    def kinds(self) -> list[str]:
+        """The fault kinds that the scenario combines."""
+        return sorted(SHARES.keys() - SEPARATE_KINDS.get(self.scenario, set()))
+
+    @property
     def missing_pairs(self) -> list[tuple[str, str]]:
         """The pairs of fault kinds that never occurred together, although the campaign was large enough."""
-        pairs = combinations(sorted(SHARES), 2) if self.seeds >= SEEDS_FOR_ALL_PAIRS else ()
+        pairs = combinations(self.kinds, 2) if self.seeds >= SEEDS_FOR_ALL_PAIRS else ()
         return [pair for pair in pairs if not self.figures.pairs[pair]]
 
     def format_pairs(self) -> str:
         """Returns a table of the number of passing fleets in which two fault kinds both took effect."""
-        kinds = sorted(SHARES)
+        kinds = self.kinds
         rows = [["", *(kind[:5] for kind in kinds)]]
         rows += [
             [kind, *(str(self.figures.pairs[other, kind]) for other in kinds if other <= kind)]
@@ -106,7 +115,7 @@ class Summary:
 
 def run_range(start: int, seeds: int, *, scenario: str = "faults") -> Summary:
     """Simulates consecutive seeds in this process."""
-    summary = Summary(seeds=seeds)
+    summary = Summary(scenario, seeds)
     for seed in range(start, start + seeds):
         try:
             summary.figures.add(SCENARIOS[scenario](seed))
@@ -118,7 +127,7 @@ def run_range(start: int, seeds: int, *, scenario: str = "faults") -> Summary:
 def run_campaign(start: int, seeds: int, *, scenario: str = "faults") -> Summary:
     """Simulates consecutive seeds on up to `MAX_WORKERS` processes. Long runs print their progress to stderr."""
     began = time.monotonic()
-    total = Summary()
+    total = Summary(scenario)
     workers = min(MAX_WORKERS, os.cpu_count() or 1)
     parts = list(_parts(start, seeds, workers))
     # Not forked: a copy of a process that has used gRPC can wait for ever for a thread that it does not have.

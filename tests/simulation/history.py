@@ -23,7 +23,7 @@ from tests.simulation.world import InvariantViolated
 Place = tuple[StreamId, int]
 
 
-#: Ids that several controllers give to domains. Only `tests.simulation.namesakes` checks what is in those domains.
+#: Ids that several controllers give to domains. See `tests.simulation.namesakes`.
 SHARED_IDS = ("staging", "testing", "edge")
 
 #: The reason of every revocation that voids events which its author has received.
@@ -133,6 +133,9 @@ class History:
     replaced: defaultdict[WriteId, set[WriteId]] = field(default_factory=lambda: defaultdict(set))
     #: Every write with its writer and timestamp, to recognize it when it is appended again.
     originals: set[tuple[WriteId, Execution]] = field(default_factory=set)
+    #: The number of commits that have truncated streams, and the writes whose writer had made such a commit before.
+    repairs: int = 0
+    since_repair: set[WriteId] = field(default_factory=set)
     tenures: dict[Execution, Tenure] = field(default_factory=dict)
     #: The processes that forwarded the request, and last the one that executed it.
     ways: dict[Execution, tuple[str, ...]] = field(default_factory=dict)
@@ -157,6 +160,7 @@ class History:
     def note_commit(self, state: FederationState, origin: Origin, built: BuiltCommit) -> None:
         """A commit by `origin` became durable. `state` is the writer's state before it."""
         overlay: dict[Key, tuple[Write, ...]] = {}
+        self.repairs += bool(built.commit.repair.truncations)
         for (stream, _), run in built.prepared.items():
             for write in filter(None, run.writes if stream.origin == origin else ()):
                 place = (stream, write.sequence)
@@ -177,6 +181,8 @@ class History:
                     self.replaced[name].update(identify(stream.domain, each) for each in replaced)
                 if not is_repeated:
                     self._note_original(name, write, built.commit.time_ms)
+                    if state.validity.truncations:
+                        self.since_repair.add(name)
 
     def _note_original(self, name: WriteId, write: Write, time_ms: int) -> None:
         limit = ms_to_hlc(time_ms + MAX_AHEAD_MS + 1)

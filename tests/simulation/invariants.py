@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from federation.events.clock import MAX_AHEAD_MS, ms_to_hlc
-from federation.events.codec import Write
+from federation.events.codec import Term, Write
 from federation.events.identifiers import Dot, Key, Lane, Origin, StreamId
 from federation.events.merge import conflicting_writes
 from federation.state.deletions import VALUE_ASPECTS
@@ -127,6 +127,12 @@ def _path(fleet: Fleet, controller: Controller) -> list[Controller]:
     return path
 
 
+def _list_syncing_children(fleet: Fleet) -> list[Controller]:
+    """Returns the controllers that must agree with their parent, which includes linked ones in a retired subtree."""
+    members = fleet.members
+    return [each for each in fleet.controllers[1:] if each in members or each.is_linked]
+
+
 def _fail(invariant: str, message: str) -> None:
     raise InvariantViolated(invariant, message)
 
@@ -152,7 +158,7 @@ def _check_level(fleet: Fleet, states: dict[str, FederationState]) -> None:
                     f"{controller.name} holds back {stream} at {held.applied} of {due}: "
                     f"{held.waiting_reason}",
                 )
-    for child in fleet.members[1:]:
+    for child in _list_syncing_children(fleet):
         assert child.parent is not None
         below, above = states[child.name], states[fleet.controllers[child.parent].name]
         shared = shared_domains(fleet, child)
@@ -181,7 +187,7 @@ def _counting(state: FederationState, stream: StreamId) -> int:
 
 def _check_authority(fleet: Fleet, states: dict[str, FederationState]) -> None:
     """I5: all controllers that know a domain know the same master-of-record."""
-    for child in fleet.members[1:]:
+    for child in _list_syncing_children(fleet):
         assert child.parent is not None
         below, above = states[child.name], states[fleet.controllers[child.parent].name]
         for domain in sorted(shared_domains(fleet, child)):
@@ -219,7 +225,7 @@ def _check_convergence(fleet: Fleet, states: dict[str, FederationState]) -> None
                 "I1", f"{name} takes {state.confirmations.unconfirmed} for unseen by their masters"
             )
     views = {name: _view(state) for name, state in states.items()}
-    for child in fleet.members[1:]:
+    for child in _list_syncing_children(fleet):
         assert child.parent is not None
         parent = fleet.controllers[child.parent]
         for domain in sorted(shared_domains(fleet, child)):
@@ -342,9 +348,8 @@ def _check_terms(fleet: Fleet, states: dict[str, FederationState]) -> None:
     for key, siblings in root.table.items():
         if len(siblings) < 2 or not key.aspect.contested or key.aspect == "authority":
             continue
-        if key.domain not in root.authority.records or forked.intersection(
-            root.authority.get_path(key.domain) or ()
-        ):
+        record = root.authority.get_record(key.domain)
+        if record is None or forked.intersection(root.authority.get_path(key.domain) or ()):
             continue
         winner = root.winner(key)
         assert winner is not None
@@ -354,7 +359,7 @@ def _check_terms(fleet: Fleet, states: dict[str, FederationState]) -> None:
             _fail("I6", f"{key}: {winner.dot} wins although its term is unknown")
         # After a restore, a log may begin a second version of a term. The tenure that is valid in the end
         # replaces the other.
-        stands = tuple(root.authority.records[key.domain].since)
+        stands = tuple(record.since)
         for sibling in ranked:
             lost = tenures.get(get_execution(sibling))
             if (
@@ -373,16 +378,20 @@ def _check_terms(fleet: Fleet, states: dict[str, FederationState]) -> None:
                     f"one since {lost.since}",
                 )
             if won and lost and won.since == lost.since:
-                _check_strategy(root, key, (winner, won), (sibling, lost))
+                _check_strategy(root, key, stands, (winner, won), (sibling, lost))
 
 
 def _check_strategy(
-    root: FederationState, key: Key, winning: tuple[Write, Tenure], losing: tuple[Write, Tenure]
+    root: FederationState,
+    key: Key,
+    stands: Term,
+    winning: tuple[Write, Tenure],
+    losing: tuple[Write, Tenure],
 ) -> None:
     """Checks the order of two values of one tenure, whatever the domain's strategy is by now.
 
     The master's value under master-wins comes first, and one made in its place under master-wins comes last. Among the
-    others, and among two of a kind, the later one wins.
+    others, and among two of a kind, the later one wins. `stands` is the start of the current tenure.
     """
     (winner, won), (loser, lost) = winning, losing
 
@@ -390,7 +399,6 @@ def _check_strategy(
         kind = 0 if made.last_write_wins else 1 if made.held else -1
         return kind, root.effective_stamp(key, write)
 
-    stands = tuple(root.authority.records[key.domain].since)
     if stands == lost.since and (lost.held or lost.last_write_wins):
         # No transfer above counts against such a value. But the winner's writer may have known a record that lost.
         terms_are_level = winner.term <= root.authority.get_term(key.domain)
@@ -413,7 +421,7 @@ def _check_clocks(fleet: Fleet, states: dict[str, FederationState]) -> None:
     now = ms_to_hlc(fleet.world.wall_ms + HONEST_SKEW_MS + MAX_AHEAD_MS)
     for key, siblings in root.table.items():
         lane = key.aspect.lane
-        for write in siblings if key.domain not in SHARED_IDS else ():
+        for write in siblings:
             if root.effective_stamp(key, write) > now and has_peer_clock:
                 _fail(
                     "I7",

@@ -9,6 +9,7 @@ Each member of the fleet answers for every write that its log has ever stored. I
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from itertools import chain
 
@@ -51,6 +52,23 @@ def check_losses(fleet: Fleet) -> None:
         accounted |= fleet.history.add_superseded(reported)
         reported |= _require_reports(member.name, log.complete, accounted, reports)
     fleet.history.figures.dropped = len(reported)
+    if fleet.history.repairs == 1:
+        _check_needless_conflicts(fleet)
+
+
+def _check_needless_conflicts(fleet: Fleet) -> None:
+    """A value that was replaced after a repair does not return as a conflict, unless another repair renumbers it."""
+    history = fleet.history
+    executions = Counter(name for name, _ in history.originals)
+    for key, values in leader_of(fleet.root).state.table.items():
+        names = (identify(key.domain, write) for write in values if key.aspect.contested)
+        # If two controllers have executed a request, a writer may have seen only one of the executions.
+        current = {name for name in names if executions[name] == 1}
+        for name in current & history.since_repair:
+            if returned := current & history.replaced[name]:
+                raise InvariantViolated(
+                    "I16", f"{name} conflicts with {returned}, which it had replaced"
+                )
 
 
 def _require_reports(

@@ -50,8 +50,8 @@ def choices(fleet: Fleet) -> list[tuple[Controller, Controller]]:
     """Returns the controllers that could move, each with a new parent."""
     return [
         (source, parent)
-        for source in fleet.controllers[1:]
-        for parent in fleet.controllers
+        for source in fleet.members[1:]
+        for parent in fleet.members
         if not any(
             _state(each).authority.list_children(source.domain) for each in fleet.controllers
         )

@@ -79,7 +79,7 @@ class Namesakes:
         if (
             not parents
             or is_used
-            or domain in table.records
+            or table.get_record(domain) is not None
             or find_domains_with_collision(state, f"domains/{domain}")
         ):
             return
@@ -213,6 +213,9 @@ def _check_node_owner(root: FederationState) -> None:
     places: dict[str, set[str]] = {}
     visible = set()
     for domain in root.domains_of_subject.get(NODE, ()):
+        is_partial = not all(root.siblings(Key(domain, NODE, a)) for a in (NODE_SPEC, PLACEMENT))
+        if is_partial and domain in root.authority.retired:
+            continue  # The retirement has cut off one of the two lanes.
         spec = NODE_SPEC.require(root, domain, NODE)
         places.setdefault(spec.display_name, set()).add(domain)
         if PLACEMENT.require(root, domain, NODE).domain == domain:

@@ -55,6 +55,8 @@ class Retiring:
             below = [child]
             for above in self._above(child):
                 state = _state(above)
+                if fleet.is_retired(child.domain) and not state.authority.get_path(child.domain):
+                    break  # The retirement has cut off the domain's declaration.
                 is_retired = any(each.domain in state.retired_at for each in below)
                 if is_retired == (child.domain in state.authority.list_subtree(above.domain)):
                     _fail(f"{above.name} is wrong about {child.domain}; retired: {is_retired}")

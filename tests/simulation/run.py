@@ -28,7 +28,7 @@ STALLED_ROUNDS = 40
 #: Minimum number of these rounds. Controllers exchange their clock times meanwhile, and find wrong clocks.
 CLOCK_ROUNDS = 2
 
-#: For how long a fleet continues after its checks, with further faults, while domains are retired.
+#: For how long a fleet continues after its checks, with further faults, while domains are retired during a rollout.
 RETIRING_MS = 2_000
 
 #: Share of the other runs in which a site then moves, unless they have a rollout; and for how long there are writes and
@@ -74,7 +74,6 @@ def play(
     finally:
         gc.enable()
     fleet.history.figures.events = world.events
-    fleet.history.count_pairs()
     return fleet
 
 
@@ -88,11 +87,17 @@ def _play(fleet: Fleet, mix: Mix, *, with_rollouts: bool) -> None:
     for kind in ("restore", "rollback"):
         if kind in mix.kinds:
             fleet.backups.plan(300, FAULTY_MS - 100, is_announced=kind == "restore")
+    retiring = Retiring(fleet)
+    if "retirement" in mix.kinds and not with_rollouts:
+        for _ in range(world.between(1, 3)):
+            world.after(world.between(300, FAULTY_MS - 100), retiring.retire)
     world.run_until(FAULTY_MS)
     mix.faults.heal()
     world.trace("the fleet is healed")
     follow_attention_items(fleet, partial(come_to_rest, world, fleet))
     world.trace("the fleet is at rest")
+    fleet.history.count_pairs()  # Faults of later phases do not overlap with these.
+    retiring.check()
     invariants.check(fleet)
     mix.namesakes.check()
     if rollouts is not None:
@@ -103,11 +108,9 @@ def _play(fleet: Fleet, mix: Mix, *, with_rollouts: bool) -> None:
             rollouts.check_after_faults()
         come_to_rest(world, fleet)
         invariants.check(fleet)
-    if "retirement" in mix.kinds:
-        _play_retirements(
-            world, fleet, mix.clients, mix.faults, rollouts if with_rollouts else None
-        )
-    elif world.happens(MOVING) and not rollouts:
+        if with_rollouts and "retirement" in mix.kinds:
+            _retire_during_rollout(fleet, mix, rollouts)
+    elif world.happens(MOVING):
         _play_move(world, fleet, mix.faults)
     _reconnect_air_gaps(fleet)
 
@@ -119,31 +122,20 @@ def _reconnect_air_gaps(fleet: Fleet) -> None:
         invariants.check(fleet)
 
 
-def _play_retirements(
-    world: World, fleet: Fleet, clients: Clients, faults: Faults, rollouts: RandomHistory | None
-) -> None:
-    retiring = Retiring(fleet)
+def _retire_during_rollout(fleet: Fleet, mix: Mix, rollouts: RandomHistory) -> None:
+    world, retiring = fleet.world, Retiring(fleet)
     world.renew_events()
     fleet.go_on()
-    # A transfer pauses a rollout until a person resumes it, which would also free the slots of retired domains.
-    transfers = 0 if rollouts else 2
-    if rollouts is not None:
-        rollouts.start_last_rollout()
-    steps = {
-        retiring.retire: 3,
-        faults.strike: 3,
-        clients.ask: 6,
-        clients.report: 4,
-        clients.transfer: transfers,
-    }
+    rollouts.start_last_rollout()
+    # A transfer would pause the rollout until a user resumes it, which would also free the slots of retired domains.
+    steps = {retiring.retire: 3, mix.faults.strike: 3, mix.clients.ask: 6, mix.clients.report: 4}
     for step, most in steps.items():
-        for _ in range(world.between(min(1, most), most)):
+        for _ in range(world.between(1, most)):
             world.after(world.between(50, RETIRING_MS - 100), step)
     world.run_until(world.now_ms + RETIRING_MS)
-    faults.heal()
+    mix.faults.heal()
     come_to_rest(world, fleet)
-    if rollouts is not None:
-        rollouts.check_last_rollout()
+    rollouts.check_last_rollout()
     retiring.check()
     invariants.check(fleet)
 

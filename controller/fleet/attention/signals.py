@@ -114,6 +114,21 @@ class VulnerabilitySignal(NamedTuple):
     may_exist: Callable[[str, str], bool]
 
 
+class StrayAgent(NamedTuple):
+    """An agent keeps calling this controller, which does not serve its node."""
+
+    node: str
+    #: The node's domain, or empty if this controller does not know the node.
+    domain: str
+
+
+class IncompleteBundle(NamedTuple):
+    """A peer's last bundle was rejected, because it lacked earlier data."""
+
+    peer: str
+    time_ms: int
+
+
 class RetirementNotice(NamedTuple):
     """The parent rejected this controller because the controller's domain is retired."""
 

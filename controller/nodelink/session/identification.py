@@ -85,13 +85,14 @@ class Identification:
         state_view = link_manager.replica.state
         try:
             placement = locate_served_node(state_view, link_manager.controller, hello.node)
+            if placement is None:
+                self.is_known = False
+                return link_manager.enrollment.check(self.journal, hello, now_s)
         except ConnectionRejected as rejection:
+            link_manager.stray_agents.record_call(state_view, hello.node, now_s)
             if rejection.reason == nodelink_pb2.LINK_END_MOVED:
                 await self._check_duplicate(now_s)
             raise
-        if placement is None:
-            self.is_known = False
-            return link_manager.enrollment.check(self.journal, hello, now_s)
         if link_manager.authenticator is None:
             # With TLS, the pinned key is checked later, once the key's certificate is known: a changed key with a valid
             # certificate can mean that the certificate was stolen.
@@ -307,6 +308,8 @@ class Identification:
             identity, (Kind.RELAY,), domain
         ):
             return
+        if identity.name == hello.node and identity.kind in (Kind.NODE, Kind.RELAY):
+            self._link_manager.stray_agents.record_call(state_view, hello.node, time.monotonic())
         await self._reject(
             placement or NodePlacement(domain, 0),
             reconnect_pb2.INCIDENT_KIND_WRONG_CERTIFICATE,

@@ -215,6 +215,7 @@ class BundleImporter:
             checker = BundleChecker(scope)
             result = self.import_result = await self._verify(reader, peer, checker, fork_detector)
             if result.outcome == controller_pb2.IMPORT_OUTCOME_GAP:
+                await self._record_incomplete(peer)
                 return result
             if peer.is_parent:
                 owners = (
@@ -253,6 +254,11 @@ class BundleImporter:
                 digest for digest in manifest.feed_packs if digest in completed_digests
             ]
         return result
+
+    async def _record_incomplete(self, peer: BundlePeer) -> None:
+        await asyncio.to_thread(
+            self._ledger.record_incomplete_bundle, peer.controller, self._now_ms
+        )
 
     async def _verify_state(self, reader: BundleReader) -> None:
         """Compares the state with the exporter's, unless earlier volumes are missing or a newer bundle was imported."""
@@ -391,8 +397,10 @@ class BundleImporter:
             if fork_detector.needs_full_bundle and (
                 peer.is_parent or manifest.volume == manifest.volumes
             ):
+                await self._record_incomplete(peer)
                 raise full_bundle_required_error(peer.controller)
             if unresolved := fork_detector.unresolved:
+                await self._record_incomplete(peer)
                 raise _build_run_error(RunStatus.ROLLBACK, peer, unresolved[0])
             self._rejected_forks, self._skipped_streams = (
                 fork_detector.rejected,

@@ -13,6 +13,7 @@ from pathlib import Path
 from google.protobuf.field_mask_pb2 import FieldMask
 from google.protobuf.message import DecodeError
 
+from controller.fleet.attention.signals import IncompleteBundle
 from controller.sync.content.sboms import MAX_WANTED
 from federation.errors import InvalidWrite
 from federation.events.codec import stream_from_message, stream_to_message
@@ -46,7 +47,9 @@ _IMPORT_FIELDS = FieldMask(
 )
 
 #: The fields about an unfinished import. Only the last leader knows their current values.
-_PROGRESS_FIELDS = FieldMask(paths=["partial_import_counter", "imported_volumes"])
+_PROGRESS_FIELDS = FieldMask(
+    paths=["partial_import_counter", "imported_volumes", "incomplete_bundle_time"]
+)
 
 
 class BundleLedger:
@@ -142,6 +145,19 @@ class BundleLedger:
         self._get_or_create_peer(manifest.exporter).partial_import_counter = manifest.counter
         self._save()
 
+    def record_incomplete_bundle(self, controller: str, now_ms: int) -> None:
+        """Records that a peer's bundle lacked earlier data, until the next successful import."""
+        self._get_or_create_peer(controller).incomplete_bundle_time.FromMilliseconds(now_ms)
+        self._save()
+
+    def list_incomplete_bundles(self) -> list[IncompleteBundle]:
+        """Returns a signal for each peer whose last bundle lacked earlier data."""
+        return [
+            IncompleteBundle(peer.controller, peer.incomplete_bundle_time.ToMilliseconds())
+            for peer in list(self._load_peers().values())
+            if peer.HasField("incomplete_bundle_time")
+        ]
+
     def summarize(self, controller: str) -> bundle_pb2.LedgerPeer:
         """Returns the part of a peer's entry that `merge` uses."""
         summary = bundle_pb2.LedgerPeer(controller=controller)
@@ -162,7 +178,9 @@ class BundleLedger:
                 )
                 if fields is _IMPORT_FIELDS:
                     del peer.stored_payloads[:]  # The peer may have deleted them since.
-        _PROGRESS_FIELDS.MergeMessage(other, peer, replace_repeated_field=True)
+        _PROGRESS_FIELDS.MergeMessage(
+            other, peer, replace_message_field=True, replace_repeated_field=True
+        )
         self._save()
 
     def record_import(
@@ -201,6 +219,7 @@ class BundleLedger:
             del peer.wanted_sboms[:]
             peer.wanted_sboms.extend(manifest.wanted_sboms[:MAX_WANTED])
         peer.import_time.FromMilliseconds(now_ms)
+        peer.ClearField("incomplete_bundle_time")
         if manifest.volumes > 1:
             _record_volume(peer, manifest)
         is_complete = len({manifest.volume, *self.imported_volumes(manifest)}) == manifest.volumes

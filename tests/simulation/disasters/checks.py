@@ -16,6 +16,7 @@ I33: no zone's log reveals a decision about a sibling.
 from __future__ import annotations
 
 from federation.events.aspects import RETIREMENT
+from federation.events.incarnations import get_restore_number
 from federation.state.state import FederationState
 from tests.simulation.disasters.administrator import Administrator, Withdrawal, reason_for
 from tests.simulation.disasters.fleet import DisasterFleet
@@ -30,19 +31,31 @@ class Checks:
     def __init__(self, fleet: DisasterFleet, administrator: Administrator) -> None:
         self._fleet = fleet
         self._administrator = administrator
-        #: The incarnation of the restored backup. A later one means that the victim has detected the restore.
+        #: The incarnation of the restored backup.
         self.restored_incarnation: str | None = None
 
     def check_trust(self, state: FederationState, leader: Leader) -> None:
         """Checks I30 after a commit of the victim."""
-        victim, restored = self._fleet.victim, self.restored_incarnation
-        if restored is None or victim.origin(state).incarnation <= restored:
+        victim = self._fleet.victim
+        if not self._has_detected_restore(state):
             return
         for each in self._list_valid(state):
             if each.is_undone(state) and leader.extends_trust and not self._believes_parent(each):
                 raise InvariantViolated(
                     "I30", f"{victim.name} trusts {each.zone.name} despite its {each.key.aspect}"
                 )
+
+    def _has_detected_restore(self, state: FederationState) -> bool:
+        """A revocation or a key grant also raises the incarnation, but tells a controller nothing about its disk."""
+        victim, restored = self._fleet.victim, self.restored_incarnation
+        if restored is None:
+            return False
+        own = {victim.incarnation, victim.origin(state).incarnation}
+        own.update(stream.origin.incarnation for stream in state.own_streams())
+        return any(
+            each > restored and get_restore_number(each) not in ("", get_restore_number(restored))
+            for each in own
+        )
 
     def _list_valid(self, state: FederationState) -> list[Withdrawal]:
         withdrawals = self._administrator.withdrawals

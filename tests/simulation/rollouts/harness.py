@@ -7,8 +7,9 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
-from controller.fleet.state_view import StateView, get_authority_table
+from controller.fleet.state_view import StateView, find_node_placement, get_authority_table
 from controller.fleet.twin.drift import NodeDrift
+from controller.nodelink.stray_agents import find_stray_agent
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from souverix.v1 import policy_pb2
@@ -131,7 +132,9 @@ class Rollouts:
             self.leaders[replica].note(applied)
 
     def tick(self) -> None:
-        """Lets the leaders check their deadlines and links."""
+        """Lets the leaders check their deadlines and links, and an operator look for stray agents."""
+        for node in self.nodes.values():
+            self.rejoin_if_stray(node)
         for leader in self._current_leaders():
             leader.tick()
 
@@ -141,9 +144,21 @@ class Rollouts:
         if replica in self.leaders:
             self.leaders[replica].queue([node])
 
-    def redirect(self, node: Node, domain: str) -> None:
-        """Makes a node connect to another domain's controller."""
-        self._world.trace(f"{node.name} is redirected from {node.domain} to {domain}")
+    def rejoin_if_stray(self, node: Node) -> None:
+        """Follows a `stray-agent` attention item: joins the agent to its node's controller, once that lists it."""
+        controllers = self.fleet.controller_of_domain
+        called, root = controllers[node.domain].leader, self.fleet.root.leader
+        if not (node.is_online and called and (item := find_stray_agent(called.state, node.name))):
+            return
+        at_root = find_node_placement(root.state, node.subject) if root else None
+        for domain in filter(None, (item.domain, at_root.domain if at_root else "")):
+            target = controllers[domain].leader
+            if target and not find_stray_agent(target.state, node.name):
+                self._join(node, domain)
+                return
+
+    def _join(self, node: Node, domain: str) -> None:
+        self._world.trace(f"{node.name} leaves {node.domain} and joins {domain}")
         self.notify_controller(node)
         node.domain = domain
         self.notify_controller(node)

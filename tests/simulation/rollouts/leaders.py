@@ -283,6 +283,7 @@ class Leader:
     def _serve(self, node: Node) -> int | None:
         """Exchanges reports and specs with a node. Returns when its spec can change with the time alone."""
         state, domain = self._state, self._replica.controller.domain
+        self._rollouts.rejoin_if_stray(node)
         placement = PLACEMENT.read(state, domain, node.subject)
         if placement is None:
             return None
@@ -292,9 +293,6 @@ class Leader:
         is_here, is_calling = placement.domain == domain, node.is_online and node.domain == domain
         self._send_commands(node, is_connected=is_here and is_calling)
         if not is_here:
-            if is_calling and placement.epoch >= node.placement_epoch:
-                node.placement_epoch = placement.epoch
-                self._rollouts.redirect(node, placement.domain)
             return None
         until_ms: int | None = None
         link = LINK_STATE.read(state, domain, node.subject)

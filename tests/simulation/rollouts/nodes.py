@@ -91,8 +91,6 @@ class Node:
         self.name, self.subject = name, f"nodes/{name}"
         #: The domain whose controller the agent connects to.
         self.domain = domain
-        #: The latest move that the node has followed. It waits at a controller that knows only an earlier one.
-        self.placement_epoch = 0
         self.is_online = True
         self.components = {each: Component() for each in (*COMPONENTS, APPLICATION)}
         self.update: Update | None = None

@@ -129,7 +129,6 @@ class RandomHistory:
 
     def finish(self) -> None:
         """Continues the history after the faults have ended."""
-        self._reconnect_lost_nodes()
         self.check_after_faults()
         if self._users.jobs:
             self._move_during_job()
@@ -161,15 +160,6 @@ class RandomHistory:
     def check_last_rollout(self) -> None:
         """Checks that retired domains did not hold up the last rollout."""
         AtRest(self._rollouts).check_up_to_date()
-
-    def _reconnect_lost_nodes(self) -> None:
-        """Redirects the nodes that followed a move which was lost in a restore."""
-        for node, declaration, *_ in (
-            AtRest(self._rollouts).twins if self._rollouts.may_have_lost_writes else ()
-        ):
-            node.placement_epoch = 0
-            if node.domain != declaration.path[-1]:
-                self._rollouts.redirect(node, declaration.path[-1])
 
     def _reconnect_offline_nodes(self) -> None:
         for node in self._rollouts.nodes.values():

@@ -15,6 +15,9 @@ from federation.sync.grants import Grant
 from federation.writes.signing_blocked import signing_blocked_error
 from souverix.v1 import attention_pb2
 
+#: The reasons for blocked writes that a new key grant resolves.
+INACTIVE_KEY_REASONS = (KEY_NOT_VALID, KEY_SUPERSEDED, KEY_UNKNOWN, OUT_OF_SCOPE)
+
 CHILD_UNKNOWN = AttentionKind(
     attention_pb2.ATTENTION_KIND_CHILD_UNKNOWN,
     weight=20,
@@ -88,7 +91,7 @@ def probe_unknown_to_parent(context: ProbeContext) -> Iterator[Condition]:
 def probe_signing_key(context: ProbeContext) -> Iterator[Condition]:
     """Yields a condition while this controller's key cannot sign. Revocations and site moves have their own items."""
     reason = context.replica.signing_blocked
-    if reason not in (KEY_NOT_VALID, KEY_SUPERSEDED, KEY_UNKNOWN, OUT_OF_SCOPE):
+    if reason not in INACTIVE_KEY_REASONS:
         return
     message, next_step = str(signing_blocked_error(reason)), "souverixctl federation status"
     record = context.replica.state.authority.records.get(context.domain)

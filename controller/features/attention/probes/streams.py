@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import ProbeContext, probe, quantize_extent
 from controller.fleet.attention.rules import AttentionLimits, Severity
+from federation.rules.keys import KEY_NOT_VALID, KEY_UNKNOWN
 from federation.rules.restrictions import STREAM_SEALED
 from federation.state.name_collisions import is_blocked_by_collision
 from federation.state.state import FederationState
@@ -93,6 +94,10 @@ def check_streams(
                 next_step = (
                     f"souverixctl federation transfer-authority {record.domain} "
                     f"--to {record.master_of_record} --force --reason REASON"
+                )
+            elif progress.waiting_reason in (KEY_UNKNOWN, KEY_NOT_VALID):
+                message += (
+                    "; if the key grant was lost, confirm who wrote the batches and accept them"
                 )
             kind, severity = STREAM_WAITING, Severity.MEDIUM
             yield Condition(kind, domain, subject, severity, first_unapplied_ms, message, next_step)
