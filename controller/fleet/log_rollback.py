@@ -6,6 +6,7 @@ rollbacks, so the record counts repeats and the controller backs off exponential
 
 from __future__ import annotations
 
+import shlex
 from copy import deepcopy
 
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -141,6 +142,28 @@ def format_dropped_event(event: facts_pb2.DroppedEvent) -> str:
         f"{event.aspect} of {event.subject}, by {event.principal} at {event.controller}, "
         f"{write_time.ToJsonString()}{request}"
     )
+
+
+def may_name_events(
+    state_view: StateView, domain: str, drop_record: facts_pb2.DroppedEvents
+) -> bool:
+    """Returns whether a report in `domain` may name its events. The domain's users may not read an ancestor's."""
+    return drop_record.domain not in (get_authority_table(state_view).get_path(domain) or ())[:-1]
+
+
+def format_omissions(drop_record: facts_pb2.DroppedEvents, reporter: str, *, is_named: bool) -> str:
+    """Returns sentences to append to a report, which say where to find the writes that it omits, if there are any."""
+    command = f"`souverixctl get event-log --domain {shlex.quote(drop_record.domain)} --limit 0`"
+    text = ""
+    if drop_record.truncated or not is_named:
+        omitted = "the oldest writes" if is_named else "the details of an upstream domain"
+        text += f". This report omits {omitted}; see the VOID events in {command} at {reporter}"
+    if drop_record.late_batch_limit_reached:
+        text += (
+            ". The limit on batches that arrive after a revocation was reached; to list later writes, "
+            f"run {command} at the revoked controller"
+        )
+    return text
 
 
 def format_dropped_count(drop_record: facts_pb2.DroppedEvents) -> str:

@@ -23,7 +23,7 @@ from controller.eventlog.port import Leadership
 from controller.nodelink.handshake import ConnectionRejected
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
-from federation.errors import WrongState
+from federation.errors import PeerError, WrongState
 from federation.events.incarnations import is_valid_incarnation
 from souverix.agent.v1.nodelink_pb2 import LINK_END_BUSY, AgentHello, Fence
 
@@ -72,7 +72,7 @@ class FenceGuard:
             fence = hello.highest_fence
             if self._proves_rollback(journal, fence):  # The hello may date from an earlier term.
                 # After a failure, the agent's next hello causes a retry.
-                with suppress(JournalClosed, LogError, WrongState):
+                with suppress(JournalClosed, LogError, PeerError, WrongState):
                     leadership = Leadership(journal.fencing_token)
                     await replica.log.put_record(leadership, _LEADERSHIP_PROBE, b"")
                     await replica.handle_log_rollback(fence.incarnation, f"node:{hello.node}")

@@ -65,9 +65,10 @@ from controller.replica.writes import Forwarder, Writer
 from controller.scheduling.steady_clock import SteadyClock
 from controller.scheduling.tasks import cancel_and_wait, run_uninterrupted, run_until_failure
 from controller.telemetry.gc_tuning import GC_TUNER
+from federation.errors import PeerError
 from federation.events.aspects import DOMAIN_MOVE, MOVE_REPLY
 from federation.events.identifiers import Identity
-from federation.events.incarnations import FIRST_INCARNATION
+from federation.events.incarnations import FIRST_INCARNATION, is_reachable
 from federation.rules.keys import KEY_SUPERSEDED
 from federation.rules.restrictions import KnownInvalidations
 from federation.state.applied import AppliedCommit
@@ -489,8 +490,14 @@ class Replica:
         """Handles a log rollback, detected because `peer` has events from this controller that the local log lacks.
 
         Starts a new incarnation, so that sequence numbers are not reused. Always raises: `JournalClosed` if the replica
-        restarts or is behind the log, and `LogError` if the log cannot be read.
+        restarts or is behind the log, `LogError` if the log cannot be read, and `PeerError` for an impossible
+        incarnation.
         """
+        if not is_reachable(incarnation, self.incarnation):
+            raise PeerError(
+                f"{peer} claims that this controller had incarnation {incarnation}, which it cannot "
+                f"have reached; check whether {peer} is compromised"
+            )
         journal, identity = self.journal(), self.config.controller
         if (await self.continuity.read_head()).next_offset != self.state.next_offset:
             raise JournalClosed("this replica has not caught up with the event log")

@@ -93,6 +93,8 @@ class StateVerifier:
         self._replica = replica
         self._history = DigestHistory(replica.state)
         self._peers: dict[str, PeerVerification] = {}
+        #: By peer, the key generation to which its verdicts apply.
+        self._generations: dict[str, str] = {}
         self._mismatched_peers: set[str] = set()
         self._unstored_peers: set[str] = set()
         self._has_unstored_peers = asyncio.Event()
@@ -105,15 +107,24 @@ class StateVerifier:
         self._received_pages: dict[SessionDriver, asyncio.Queue[StateListing]] = {}
 
     def get(self, peer: str) -> PeerVerification:
-        """Returns the verdicts about the parent or a child, by controller ID."""
+        """Returns the verdicts about the parent or a child, by controller ID. A replaced child starts without any."""
+        previous, self._generations[peer] = self._generations.get(peer), self._get_generation(peer)
         if peer not in self._peers:
             self._peers[peer] = PeerVerification(self._history, partial(self._on_change, peer))
+        elif previous != self._generations[peer]:
+            self._peers[peer].reset()
         return self._peers[peer]
+
+    def _get_generation(self, peer: str) -> str:
+        """Returns a child's latest key generation, or an empty string for its first one and for the parent."""
+        parent = self._replica.config.parent
+        is_parent = parent is not None and parent.controller == peer
+        return "" if is_parent else max(self._replica.state.keys.list_generations(peer), default="")
 
     def describe(
         self, peer: str, is_visible: Callable[[str], bool]
     ) -> verification_pb2.StateVerification | None:
-        """Returns a controller's verification status, or None if it is not a peer."""
+        """Returns a controller's verification status, or None if it is not a peer or is a revoked child."""
         if (scope := self._find_scope(peer)) is None:
             return None
         domains = sorted({section.domain for section in self._list_mismatched_sections(scope)})
@@ -145,6 +156,9 @@ class StateVerifier:
         is_parent = config.parent is not None and config.parent.controller == peer
         if not (is_parent or is_child_controller(config, state, peer, domain)):
             return None
+        revoked_incarnation = state.validity.restrictions.revoked_incarnation(peer)
+        if not is_parent and revoked_incarnation > self._get_generation(peer):
+            return None  # A revoked child's state is irrelevant, and it must not raise alarms.
         try:
             return get_link_scope(config, state, peer)
         except WrongState:
@@ -186,6 +200,8 @@ class StateVerifier:
         if self._loaded_tokens.get(peer) != token and (scope := self._find_scope(peer)):
             record = await self._replica.log.get_record(_get_record_name(peer))
             stored = StoredVerification.FromString(record)
+            if stored.generation != self._get_generation(peer):
+                stored.Clear()
             verification.update_sections(scope)
             verification.merge_verdicts(stored.verdicts, stored.time_ms)
             verification.verified_ms = max(verification.verified_ms, stored.verified_ms)
@@ -201,6 +217,7 @@ class StateVerifier:
             time_ms=now_ms,
             verified_ms=verification.verified_ms,
             bundle_diff=self.bundle_diffs.get(peer),
+            generation=self._generations[peer],
         ).SerializeToString()
 
     def _on_commit(self, applied: AppliedCommit) -> None:

@@ -41,6 +41,9 @@ _RANDOM_BITS = 22
 #: A later clock (the year 2100) is ignored, so that it cannot use up the numbers.
 _MAX_TIME_MS = 15 << 38
 
+#: How far a forgotten number can be ahead if it was not taken from a clock. This covers at least 256 restores.
+_MAX_LEAD = 1 << 40
+
 
 def is_valid_incarnation(text: str) -> bool:
     """Returns whether a stream can have the incarnation `text`."""
@@ -80,6 +83,23 @@ def get_waiting_incarnation(revoked_incarnation: str) -> str:
 def move_to_generation(incarnation: str, generation: str) -> str:
     """Returns the incarnation in `generation` that has the same restore number, if any."""
     return generation + incarnation.removeprefix(get_generation(incarnation))
+
+
+def is_reachable(incarnation: str, current: str) -> bool:
+    """Returns whether a controller that is now in `current` could have reached `incarnation` before a rollback.
+
+    Moving above an arbitrary incarnation would let a compromised parent use up the numbers, which revoking that parent
+    could not undo.
+    """
+    return all(
+        number <= max(own_number, _MAX_TIME_MS << _RANDOM_BITS) + _MAX_LEAD
+        for number, own_number in zip(_parse(incarnation), _parse(current), strict=True)
+    )
+
+
+def _parse(incarnation: str) -> list[int]:
+    generation, _, restore_number = incarnation.removesuffix(".revoked").partition("-")
+    return [int(number.ljust(_DIGITS, "0"), 16) for number in (generation, restore_number)]
 
 
 def choose_restored_incarnation(previous: str, wall_ms: int, entropy: bytes) -> str:

@@ -47,7 +47,7 @@ BATCH_DECISION_ASPECTS = frozenset(
 )
 
 #: Aspects that wait for their authority term. Other writes do not wait, because a restore or revocation may have
-#: removed the term for good. They rank lowest until it arrives (`AuthorityTable.rank_term`).
+#: removed the term permanently. They rank lowest until it arrives (`AuthorityTable.rank_term`).
 TERM_BOUND_ASPECTS = frozenset({AUTHORITY, KEY_GRANT})
 
 #: Reasons that leave a run pending. Any other reason quarantines it.

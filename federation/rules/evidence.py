@@ -22,10 +22,14 @@ class RejectedRuns(dict[StreamId, dict[bytes, snapshot_pb2.RefusedRun]]):
 
     def should_store(self, run: event_pb2.Run) -> bool:
         """Returns whether a rejected run should be stored: it is not a duplicate, and no limit has been reached."""
-        runs = self.get(stream_from_message(run.stream))
-        if runs is None:
-            return len(self) < MAX_EVIDENCE_STREAMS
-        return len(runs) < MAX_EVIDENCE_PER_STREAM and run.seal.chain_hash not in runs
+        stream = stream_from_message(run.stream)
+        return not self.is_full(stream) and run.seal.chain_hash not in self.get(stream, ())
+
+    def is_full(self, stream: StreamId) -> bool:
+        """Returns whether a limit prevents storing more of a stream's rejected runs."""
+        if stream not in self:
+            return len(self) >= MAX_EVIDENCE_STREAMS
+        return len(self[stream]) >= MAX_EVIDENCE_PER_STREAM
 
     def count_undecided(self, stream: StreamId) -> int:
         """Returns the number of the stream's rejected runs that an operator has not discarded yet."""

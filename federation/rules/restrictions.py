@@ -181,6 +181,15 @@ class StreamRestrictions:
             )
         ]
 
+    def list_deferred_by(self, author: str) -> list[facts_pb2.StreamSealed]:
+        """Returns a controller's deferred revocations, including those whose streams have ended since."""
+        return [
+            revocation.deferred
+            for revocations in self._revocations.values()
+            for revocation in revocations
+            if revocation.deferred is not None and revocation.deferred.deferred_by == author
+        ]
+
     def list_deferring_controllers(self, stream: StreamId, is_within: IsWithin) -> list[str]:
         """Returns the authors of the deferred revocations that cover a stream."""
         return [

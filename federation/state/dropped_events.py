@@ -108,6 +108,7 @@ class DroppedEvents:
         for event in sorted(missing, key=_get_priority, reverse=True):
             has_examples = len(record.events) >= MAX_EXAMPLES and not is_client_write(event)
             if has_examples or size_bytes >= MAX_LISTED_BYTES:
+                record.truncated = is_client_write(event)
                 break
             size_bytes += record.events.add(**event._asdict()).ByteSize()
         self._records[domain] = record.SerializeToString()

@@ -29,7 +29,7 @@ from federation.events.aspects import (
     RUN_DECISION,
     STREAM_SEALED,
 )
-from federation.events.chain import Verifier, chain_start
+from federation.events.chain import Verifier, chain_start, matches_seal
 from federation.events.codec import EventDecoder, Write, stream_from_message
 from federation.events.identifiers import B, Dot, Key, Lane, Origin, StreamId, as_key
 from federation.events.incarnations import (
@@ -329,7 +329,7 @@ class FederationState:
             applied_commit.quarantined.append((stream, rejected_run.reason))
             # A revoked controller could invent any number of domains.
             if rejected_run.reason in FINAL_REASONS and self.authority.get_path(stream.domain):
-                self.voided.add(stream, decode_run(self.decoder, stream, rejected_run.run).writes)
+                self.voided.add(stream, self._decode_if_authentic(stream, rejected_run))
         if self.voided.grants and (
             applied_commit.authority_changed
             or len(self.voided.grants) > voided_grant_count
@@ -342,6 +342,19 @@ class FederationState:
         applied_commit.keys = list(dict.fromkeys(applied_commit.keys))
         self.next_offset = offset + 1
         return applied_commit
+
+    def _decode_if_authentic(
+        self, stream: StreamId, rejected: event_pb2.QuarantinedRun
+    ) -> Sequence[Write | None]:
+        """Returns a rejected run's events, or nothing if someone other than their writer could have made them up.
+
+        A run that does not continue the local stream cannot be checked against its seal, so the writer must send it.
+        """
+        run = rejected.run
+        is_authentic = self.keys.is_seal_valid(stream, run.seal) and (
+            rejected.peer == stream.origin.controller or matches_seal(self.chain_hash(stream), run)
+        )
+        return decode_run(self.decoder, stream, run).writes if is_authentic else ()
 
     def _apply_repair(self, commit: event_pb2.Commit, applied_commit: AppliedCommit) -> None:
         repair = commit.repair

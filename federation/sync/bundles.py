@@ -36,8 +36,22 @@ class BundleSelection:
         peer_positions: Mapping[StreamId, int],
         needs_arrival_times: Callable[[StreamId], bool] = lambda _: False,
     ) -> None:
+        #: The streams that stopped matching during the export, for example because of a new data policy.
+        self.withheld: set[StreamId] = set()
+        selected = set(filter(is_selected, state.streams))
+
+        def is_still_selected(stream: StreamId) -> bool:
+            if stream in selected and not is_selected(stream):
+                selected.remove(stream)
+                self.withheld.add(stream)
+            return stream in selected
+
         self._outbox = Outbox(
-            state, is_selected, 0, max_deferred_bytes=None, needs_arrival_times=needs_arrival_times
+            state,
+            is_still_selected,
+            0,
+            max_deferred_bytes=None,
+            needs_arrival_times=needs_arrival_times,
         )
         for stream, sequence in peer_positions.items():
             self._outbox.record_peer_position(stream, min(sequence, state.received(stream)))

@@ -310,6 +310,8 @@ class SyncSession:
         if self.heartbeats.is_due(now_ms) and self.phase is not SyncPhase.HANDSHAKE:
             effects += self._verify_state(now_ms, clock)
             effects.append(Send(self._build_heartbeat(clock, now_ms)))
+        elif self._is_verifying:
+            effects += self._continue_verifying(now_ms, clock)
         return effects
 
     def announce_in_sync(self, now_ms: int, hlc_timestamp: int) -> list[Effect]:
@@ -351,7 +353,7 @@ class SyncSession:
         """The time before which `tick` has nothing to do, unless a commit or a frame other than a heartbeat arrives."""
         has_timers = self._intake.is_throttling or self._settings.should_defer is not None
         is_quiet = not has_timers and self.peer_in_sync and self.is_in_sync
-        return self.heartbeats.next_timer_ms if is_quiet else 0
+        return self.heartbeats.next_timer_ms if is_quiet and not self._is_verifying else 0
 
     @property
     def has_recovered_events(self) -> bool:
@@ -364,6 +366,10 @@ class SyncSession:
         outbox = self._outbox
         is_sending = self._credit.in_flight_bytes or outbox.paused_lanes or outbox.has_backlog
         return self.is_in_sync or (not is_sending and outbox.is_drained)
+
+    @property
+    def _is_verifying(self) -> bool:
+        return self._verification is not None and self._verification.is_busy
 
     @property
     def _is_live(self) -> bool:
@@ -404,11 +410,12 @@ class SyncSession:
                 self._replay.release()
             return self._close_if_in_sync(now_ms)
         if kind == "state_report" and self._verification is not None:
-            return send_effects(
-                self._verification.receive(
-                    frame.state_report, hlc_to_ms(hlc_timestamp), is_in_sync=self._is_at_rest
-                )
+            was_verifying, wall_ms = self._is_verifying, hlc_to_ms(hlc_timestamp)
+            replies = self._verification.receive(
+                frame.state_report, wall_ms, is_in_sync=self._is_at_rest
             )
+            next_step = self._continue_verifying(now_ms, hlc_timestamp) if was_verifying else []
+            return [*send_effects(replies), *next_step]
         return [Deliver(frame)]
 
     def _build_hello(self, peer: str, now_ms: int, hlc_timestamp: int) -> Send:
@@ -554,11 +561,18 @@ class SyncSession:
         wall_ms = hlc_to_ms(hlc_timestamp)
         return send_effects(self._verification.poll(now_ms, wall_ms, is_in_sync=self._is_at_rest))
 
+    def _continue_verifying(self, now_ms: int, hlc_timestamp: int) -> list[Effect]:
+        """Takes the next step of a round, and closes a periodic session that was waiting for the round to end."""
+        effects = self._verify_state(now_ms, hlc_timestamp) if self._is_verifying else []
+        if self._announced_in_sync and not self._settings.keep_open:
+            effects += self._close_if_in_sync(now_ms)
+        return effects
+
     def _close_if_in_sync(self, now_ms: int) -> list[Effect]:
         if not (self.is_in_sync and self.peer_in_sync):
             return []
         self.last_in_sync_ms = now_ms
-        if self._settings.keep_open:
+        if self._settings.keep_open or self._is_verifying:
             return []
         close = Close(sync_pb2.GOODBYE_REASON_IN_SYNC, "both sides are in sync")
         return self._close_with_goodbye(SyncTrigger.IN_SYNC, close)

@@ -68,7 +68,7 @@ def iter_listing(state: FederationState, section: Section) -> Iterator[StateList
 class SectionDiff:
     """Compares a peer's listing of `section` with the local state.
 
-    If the peers are known to have applied different events for good, set `includes_lag` to compare every key.
+    If the peers are known to differ permanently in their applied events, set `includes_lag` to compare every key.
     """
 
     def __init__(self, state: FederationState, section: Section, *, includes_lag: bool) -> None:

@@ -19,7 +19,7 @@ A verdict is only reported. It never changes the state, because the peer may be 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Final, NamedTuple
 
 from federation.errors import PeerError
@@ -62,6 +62,7 @@ MAX_RANKED = 256
 
 #: Sections per frame, which is about 30 KB.
 SECTIONS_PER_FRAME = 256
+DOMAINS_PER_FRAME = SECTIONS_PER_FRAME // len(MERGED_LANES)
 
 KNOWN_ASPECTS: Final = sorted(ASPECT_NUMBERS.values())
 
@@ -154,18 +155,42 @@ class PeerVerification:
         self._on_change = on_change
         #: For each section, the different positions at which both sides were in sync, and since when.
         self._gaps: dict[Section, tuple[tuple[int, int], int]] = {}
+        #: The domains whose sections have been determined, and whether these are all the link's domains.
+        self._domains: set[str] = set()
+        self._has_all_domains = False
 
-    def update_sections(self, scope: LinkScope) -> None:
-        """Adds the sections that the link has started to replicate, and removes those that it no longer does."""
-        self.verdicts = {
-            section: self.verdicts.get(section, NO_VERDICT)
-            for domain in sorted(scope.get_branch())
-            for lane in MERGED_LANES
-            if is_compared(scope, section := Section(domain, lane))
-        }
-        if removed := self.mismatches - self.verdicts.keys():
-            self.mismatches -= removed
+    def list_domains(self, scope: LinkScope) -> list[str]:
+        """Returns the sorted domains that the link may replicate, or did before."""
+        return sorted(self._domains.union(scope.get_branch()))
+
+    def update_sections(
+        self, scope: LinkScope, domains: Collection[str] | None = None
+    ) -> list[Section]:
+        """Adds the sections that the link has started to replicate, and removes those that it no longer does.
+
+        Covers only `domains`, if given. Returns their replicated sections.
+        """
+        sections, mismatch_count = [], len(self.mismatches)
+        for domain in self.list_domains(scope) if domains is None else domains:
+            self._domains.add(domain)
+            for lane in MERGED_LANES:
+                if is_compared(scope, section := Section(domain, lane)):
+                    self.verdicts.setdefault(section, NO_VERDICT)
+                    sections.append(section)
+                else:
+                    self.verdicts.pop(section, None)
+                    self.mismatches.discard(section)
+        self._has_all_domains = self._domains.issuperset(scope.get_branch())
+        if len(self.mismatches) < mismatch_count:
             self._on_change()
+        return sections
+
+    def reset(self) -> None:
+        """Forgets all verdicts, because the peer has been replaced."""
+        self.verdicts, self.verified_ms = dict.fromkeys(self.verdicts, NO_VERDICT), 0
+        self.mismatches.clear()
+        self._gaps.clear()
+        self._on_change()
 
     def build_report(
         self, digests: Iterable[Section], verdicts: Iterable[Section], now_ms: int
@@ -301,7 +326,7 @@ class PeerVerification:
             self._on_change()
 
     def _update_verified_time(self) -> None:
-        if not self.mismatches:
+        if self._has_all_domains and not self.mismatches:
             oldest_ms = min((verdict.time_ms for verdict in self.verdicts.values()), default=0)
             self.verified_ms = oldest_ms or self.verified_ms
 
@@ -311,6 +336,9 @@ class LinkVerification:
 
     The first round covers every section, because the peer may have restarted with a different state. Later rounds omit
     the sections that have changed on neither side since they matched, so an idle link carries no digests.
+
+    Each step covers at most one frame's domains, so that a wide region blocks neither side's event loop. The next step
+    follows the peer's reply, or the next tick if there was nothing to send.
     """
 
     def __init__(self, peer: PeerVerification, scope: LinkScope, now_ms: int) -> None:
@@ -321,31 +349,49 @@ class LinkVerification:
         self._was_last_round_in_sync = False
         #: The sections with a verdict from this session, after which the peer has reported no other position.
         self._compared: set[Section] = set()
-        #: The length of the control log when the sections were last updated.
-        self._control_count = -1
+        #: The domains that the current round has yet to cover.
+        self._pending_domains: list[str] = []
+        self._has_several_steps = False
+        self._awaits_reply = False
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a round is in progress, so that the session must keep polling, and stay open."""
+        return bool(self._pending_domains) or self._awaits_reply
 
     def poll(self, now_ms: int, wall_ms: int, *, is_in_sync: bool) -> list[sync_pb2.Frame]:
-        """Returns the frames of a round, if one is due. A round with events in flight is repeated once in sync."""
-        if now_ms < self._next_round_ms and (self._was_last_round_in_sync or not is_in_sync):
+        """Returns the next frame of a round, if one is due. A round with events in flight is repeated once in sync."""
+        state = self._scope.state
+        if self._awaits_reply or not state.validity.is_final:
             return []
-        self._next_round_ms, self._was_last_round_in_sync = now_ms + self._interval_ms, is_in_sync
-        self._interval_ms = min(2 * self._interval_ms, MAX_INTERVAL_MS)
-        self._update_sections()
-        state, unchanged, due = self._scope.state, [], []
-        for section, verdict in self._peer.verdicts.items():
+        if not self._pending_domains:
+            if now_ms < self._next_round_ms and (self._was_last_round_in_sync or not is_in_sync):
+                return []
+            self._next_round_ms, self._was_last_round_in_sync = (
+                now_ms + self._interval_ms,
+                is_in_sync,
+            )
+            self._interval_ms = min(2 * self._interval_ms, MAX_INTERVAL_MS)
+            self._pending_domains = self._peer.list_domains(self._scope)
+            self._has_several_steps = len(self._pending_domains) > DOMAINS_PER_FRAME
+        sections = self._peer.update_sections(
+            self._scope, self._pending_domains[:DOMAINS_PER_FRAME]
+        )
+        del self._pending_domains[:DOMAINS_PER_FRAME]
+        unchanged, due = [], []
+        for section in sections:
+            verdict = self._peer.verdicts[section]
             is_match = section in self._compared and not verdict.mismatch
             if is_match and verdict.position == state.digests.compute_position(state, section):
                 unchanged.append(section)
             else:
                 due.append(section)
         self._peer.confirm_unchanged(unchanged, wall_ms)
-        frames = []
-        for start in range(0, len(due), SECTIONS_PER_FRAME):
-            sections = due[start : start + SECTIONS_PER_FRAME]
-            report = self._peer.build_report(sections, sections, wall_ms)
-            report.in_sync = is_in_sync
-            frames.append(sync_pb2.Frame(state_report=report))
-        return frames
+        if not due:
+            return []
+        report = self._peer.build_report(due, due, wall_ms)
+        report.in_sync, self._awaits_reply = is_in_sync, self._has_several_steps
+        return [sync_pb2.Frame(state_report=report)]
 
     def receive(
         self, report: StateReport, wall_ms: int, *, is_in_sync: bool
@@ -356,18 +402,17 @@ class LinkVerification:
         """
         if max(len(report.digests), len(report.verdicts)) > SECTIONS_PER_FRAME:
             raise PeerError(f"a state report has more than {SECTIONS_PER_FRAME} sections")
-        self._update_sections()
+        domains = {digest.domain for digest in report.digests}
+        domains.update(verdict.domain for verdict in report.verdicts)
+        self._peer.update_sections(
+            self._scope, sorted(domains.intersection(self._scope.get_branch()))
+        )
         compared = self._peer.receive_from_link(report, wall_ms, is_in_sync=is_in_sync)
         # A verdict without a digest is a reply. One with a digest may be from an earlier session.
         self._compared |= self._peer.verdicts.keys() & map(get_section, report.verdicts)
         self._compared.difference_update(map(get_section, report.digests))
         self._compared.update(compared)
-        if not compared:
+        if not report.digests:
+            self._awaits_reply = False
             return []
         return [sync_pb2.Frame(state_report=self._peer.build_report((), compared, wall_ms))]
-
-    def _update_sections(self) -> None:
-        control_count = len(self._scope.state.control_offsets)
-        if control_count != self._control_count:
-            self._control_count = control_count
-            self._peer.update_sections(self._scope)

@@ -15,9 +15,11 @@ new leader or a rebuilt controller continues the procedure.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from copy import deepcopy
 
-from federation.events.aspects import REVOCATION_TARGET, STREAM_SEALED
+from federation.events.aspects import KEY_GRANT, REVOCATION_TARGET, STREAM_SEALED
 from federation.events.identifiers import Identity, Key
+from federation.events.incarnations import get_generation_end
 from federation.events.merge import context_after
 from federation.rules.keys import index_stream_ends
 from federation.state.state import FederationState
@@ -43,12 +45,43 @@ def iter_due_cuts(state: FederationState, *, is_recovering: bool) -> Iterator[St
             yield revocation
 
 
+def iter_due_extensions(state: FederationState) -> Iterator[StreamSealed]:
+    """Yields deferred revocations for the key grants that this controller had forgotten when it revoked their owners.
+
+    For example, a zone is rebuilt after its region's backup, and the new host is stolen. The restored region can revoke
+    only the first host's key generation, until its parent returns the second. The root recovers such a grant only
+    if an administrator admits it.
+    """
+    restrictions = state.validity.restrictions
+    for revocation in restrictions.list_deferred_by(state.controller):
+        domain, subject = revocation.domain, f"controllers/{revocation.controller}"
+        forgotten_generations = (
+            grant.body().first_incarnation
+            for write in state.siblings(Key(domain, subject, STREAM_SEALED))
+            if write.body() == revocation
+            for grant in state.siblings(Key(domain, subject, KEY_GRANT))
+            if grant.origin.controller == write.origin.controller == state.controller
+            and grant.origin.incarnation < write.origin.incarnation
+        )
+        generation = max(forgotten_generations, default="")
+        is_unrevoked = generation > restrictions.revoked_incarnation(revocation.controller)
+        if is_unrevoked and _list_upstream(state, revocation):
+            extension = deepcopy(revocation)
+            extension.incarnation = get_generation_end(generation)
+            yield extension
+
+
 def write_cut(proposal: Proposal, revocation: StreamSealed) -> None:
     """Ends the streams of a deferred revocation, on behalf of its principal. Raises `SigningKeyNotActive`."""
+    write_follow_up(proposal, build_cut(proposal.state, revocation))
+
+
+def write_follow_up(proposal: Proposal, revocation: StreamSealed) -> None:
+    """Writes a revocation on behalf of the previous revocation's principal. Raises `SigningKeyNotActive`."""
     key = Key(revocation.domain, f"controllers/{revocation.controller}", STREAM_SEALED)
     original = proposal.winner(key)
-    principal = original.principal if original else f"controller:{revocation.deferred_by}"
-    proposal.write(*key, build_cut(proposal.state, revocation), principal=principal)
+    principal = original.principal if original else f"controller:{proposal.state.controller}"
+    proposal.write(*key, revocation, principal=principal)
 
 
 def iter_due_targets(state: FederationState, identity: Identity) -> Iterator[StreamSealed]:

@@ -7,7 +7,7 @@ from itertools import chain
 
 from federation.events.aspects import CONFIRMATION, DROPPED_EVENTS, KEY_GRANT
 from federation.events.clock import MAX_AHEAD_MS, ms_to_hlc
-from federation.events.identifiers import Key, Origin, StreamId
+from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.state.conflicts import UnrecordedConflict
 from federation.state.state import FederationState
 from federation.state.timestamp_caps import (
@@ -65,10 +65,16 @@ def iter_pending_drop_records(
     """Yields the records of dropped and voided events that are missing or out of date."""
     if state.authority.get_path(own_domain) is None:
         return
+    full_domains = {
+        stream.domain
+        for stream in state.voided.streams
+        if stream.lane is not Lane.AUDIT and state.evidence.is_full(stream)
+    }
     for events, suffix in ((state.dropped, ""), (state.voided.events, "/voided")):
         for domain in events.missing:
             record = events.build_record(domain)
             record.voided = bool(suffix)
+            record.late_batch_limit_reached = record.voided and domain in full_domains
             subject = f"drops/{state.controller}/{domain}{suffix}"
             key = Key(
                 _find_record_domain(state, own_domain, subject, record), subject, DROPPED_EVENTS

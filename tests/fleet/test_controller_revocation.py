@@ -8,7 +8,7 @@ import pytest
 
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.node_config import config_of
-from tests.fleet.replacement import rebuild
+from tests.fleet.replacement import rebuild, replacement_token
 from tests.fleet.replication import assert_log_verifies, audit_entries, create_policy, policies
 from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
 
@@ -166,3 +166,87 @@ def test_nodes_leave_voided_revisions_and_one_edit_reaches_them(
     fleet.advance(seconds=15)
     assert config_of(node)["port"] == 5
     assert "COMPLETED" in region.ctl("rollout status region/sip").out
+
+
+@pytest.mark.parametrize("was_rebuilt", [False, True], ids=["known host", "forgotten host"])
+def test_a_zone_is_replaced_in_recovery_mode(fleet: Fleet, was_rebuilt: bool) -> None:
+    root, region = fleet.root, fleet.add_controller("region", level="regional")
+    old = fleet.add_controller("zone", region)
+    old_token, backup = replacement_token(old), region.back_up()
+    if was_rebuilt:
+        rebuild(fleet, old)
+    create_policy(old, "zone/durable", durable_at="global")
+    old.stop()
+    fleet.partition(region)
+    region.restore(backup)
+    fleet.advance(seconds=3)
+    new = Controller(fleet, "zone", region, host="new-host")
+
+    assert "was restored" in new.install("join", old_token, code=1).err
+    new.install("join", replacement_token(old))
+    fleet.launch(new)
+    create_policy(new, "zone/new", durable_at="region")
+    fleet.heal(region)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    fleet.partition(old)
+    old.start()
+    create_policy(old, "zone/stolen")
+    create_policy(root, "global/confidential")
+    fleet.heal(old)
+    fleet.advance(seconds=2 * RECONNECT_TIME_S)
+
+    for controller in (root, region, new):
+        assert policies(controller, "zone").keys() == {"durable", "new"}
+        assert not controller.attention("STATE_MISMATCH")
+    assert audit_entries(root, "revocation.completed")
+    assert not policies(old, "global")
+
+
+def test_a_report_says_where_to_find_the_writes_that_it_omits(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("federation.state.dropped_events.MAX_LISTED_BYTES", 1)
+    root, region = fleet.root, fleet.add_controller("region", level="regional")
+    zone = fleet.add_controller("zone", region)
+    fleet.advance(seconds=5)
+    theft = datetime.now(UTC).isoformat()
+    for name in ("private-1", "private-2"):
+        create_policy(region, f"region/{name}", durable_at="global", request_id=name)
+    fleet.advance(seconds=3)
+
+    root.ctl("federation revoke-controller region-control --reason stolen --void-since", theft)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+
+    assert voided_requests(root) == {"private-2"}
+    assert "private" not in zone.ctl("get attention --domain zone -o json").out
+    assert "private" not in zone.ctl("get audit --domain zone -o json").out
+    for at in (root, zone):
+        [message] = {
+            entry.record.message
+            for entry in audit_entries(at, "events.voided")
+            if entry.record.resource == "domains/region" and entry.record.message.endswith(at.id)
+        }
+        command = message.split("`")[1]
+        assert any(command in item.cause for item in at.attention("EVENTS_DROPPED"))
+        rows = at.ctl(command.removeprefix("souverixctl ")).out.splitlines()
+        assert any("private-1" in row and "VOID" in row for row in rows)
+
+
+def test_a_revocation_in_recovery_mode_covers_a_host_that_the_backup_lacks(fleet: Fleet) -> None:
+    root, region = fleet.root, fleet.add_controller("region", level="regional")
+    zone = fleet.add_controller("zone", region)
+    backup = region.back_up()
+    rebuild(fleet, zone)
+    create_policy(zone, "zone/durable", durable_at="global")
+    fleet.partition(zone)
+    fleet.partition(region)
+    region.restore(backup)
+    create_policy(zone, "zone/stolen")
+    fleet.advance(seconds=3)
+
+    region.ctl(REVOKE_ZONE)
+    for controller in (region, zone):
+        fleet.heal(controller)
+        fleet.advance(seconds=2 * RECONNECT_TIME_S)
+
+    assert policies(root, "zone").keys() == policies(region, "zone").keys() == {"durable"}

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from federation.events.codec import stream_to_message
+from federation.events.identifiers import Lane, Origin, StreamId
+from souverix.internal.v1.sync_pb2 import StreamPosition
 from souverix.v1 import controller_pb2
 from tests.fleet.fleet import Controller, Fleet
 from tests.fleet.replication import (
@@ -131,3 +134,19 @@ def test_agent_accepts_a_controller_whose_restore_has_undone_a_move(fleet: Fleet
     fleet.advance(seconds=RECONNECT_TIME_S)
 
     assert_node_obeys(root)
+
+
+@pytest.mark.parametrize("claim", ["ffffffffffffffff", "1-fffffffe00000000"])
+def test_a_parent_cannot_use_up_a_childs_incarnations(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch, claim: str
+) -> None:
+    root, zone = fleet.root, fleet.add_air_gapped_controller("zone")
+    root.send_bundle(zone)
+    zone.admin = root.admin
+    stream = stream_to_message(StreamId("zone", Origin(zone.id, claim), Lane.CONTROL))
+    lie = StreamPosition(stream=stream, sequence=1, chain_hash=bytes(32))
+    monkeypatch.setattr("controller.sync.bundle.exporter.stream_positions", lambda *_: [lie])
+
+    assert "cannot have reached" in root.send_bundle(zone, code=None).err
+
+    assert incarnation(zone) == "1"

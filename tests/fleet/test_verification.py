@@ -11,10 +11,12 @@ import pytest
 from controller.eventlog.sqlite_log import SqliteLog
 from federation.events.identifiers import Lane, StreamId
 from federation.sync.link_scope import LinkScope
+from federation.sync.verification import PeerVerification
 from federation.writes.receipt import Receipt
 from souverix.v1 import attention_pb2, controller_pb2, verification_pb2
 from tests.divergence import merge_bug, ranking_bug
 from tests.fleet.fleet import Controller, Fleet
+from tests.fleet.replacement import destroy, replacement_token
 from tests.fleet.replication import (
     audit_entries,
     continuous_writes,
@@ -176,9 +178,15 @@ def test_the_verification_time_advances_only_while_the_peer_is_connected(fleet: 
     assert 0 < verification(root, zone).verify_time.seconds <= stop_s
 
 
-def test_periodic_sessions_verify_the_state(fleet: Fleet) -> None:
+@pytest.mark.parametrize(("is_periodic", "is_wide"), [(True, False), (True, True), (False, True)])
+def test_periodic_sessions_and_wide_rounds_verify_the_state(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch, is_periodic: bool, is_wide: bool
+) -> None:
+    if is_wide:
+        monkeypatch.setattr("federation.sync.verification.DOMAINS_PER_FRAME", 1)
     root, zone = fleet.root, fleet.add_controller("zone")
-    root.ctl("set authority zone --sync periodic --sync-frequency 30s")
+    if is_periodic:
+        root.ctl("set authority zone --sync periodic --sync-frequency 30s")
     fleet.advance(seconds=ROUND_S)
     start_s = time.time()
     create_policy(root, "global/sip")
@@ -294,3 +302,47 @@ def test_a_new_bundle_discards_the_differences_of_the_previous_one(fleet: Fleet)
 
     assert verification(zone, root).mismatched_domains == ["global"]
     assert "has not listed its resources" in zone.ctl("federation diff-state", root.id).out
+
+
+@pytest.mark.parametrize("action", ["revoked", "replaced"])
+def test_a_mismatch_ends_with_the_childs_key(fleet: Fleet, action: str) -> None:
+    root, (zone, sync) = fleet.root, add_zone(fleet, "link")
+    create_policy(root, "global/sip")
+    with merge_bug(zone.id):
+        update_policy(root, "global/sip", "v2")
+        sync()
+    assert root.attention("STATE_MISMATCH")
+
+    if action == "revoked":
+        root.ctl("federation revoke-controller --reason lying", zone.id)
+    else:
+        destroy(zone)
+        zone.install("join", replacement_token(zone))
+
+    for _ in range(2):
+        sync()
+        assert not root.attention("STATE_MISMATCH")
+        assert not verification(root, zone).HasField("verify_time")
+        root.restart()
+
+
+def test_a_data_policy_that_starts_during_an_export_raises_no_alarm(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root, (zone, sync) = fleet.root, add_zone(fleet, "bundles")
+    sync()
+    fleet.add_node("n1", zone)
+    fleet.advance(seconds=5)
+    root.send_bundle(zone)
+    build_report = PeerVerification.build_bundle_report
+
+    with monkeypatch.context() as patch:
+
+        def restrict_observations(peer: PeerVerification, scope: LinkScope, now_ms: int) -> object:
+            patch.setattr("federation.sync.link_scope.restricting_domain", lambda *_: "zone")
+            return build_report(peer, scope, now_ms)
+
+        patch.setattr(PeerVerification, "build_bundle_report", restrict_observations)
+        zone.send_bundle(root)
+
+    assert not verification(root, zone).mismatch

@@ -99,7 +99,11 @@ class ChildAdmission:
         )
 
         def decide(proposal: Proposal) -> join_pb2.JoinControllerResponse:
-            recovery.require_not_recovering(proposal.state, proposal.identity, "admit controllers")
+            # A replacement adds no member, and a token from before the restore is invalid.
+            if not spec.replace:
+                recovery.require_not_recovering(
+                    proposal.state, proposal.identity, "admit controllers"
+                )
             record, is_retry = tokens.redeem(
                 self._read_token(proposal, token), token, key_hash, proposal.wall_ms
             )

@@ -25,6 +25,7 @@ from federation.state.conflicts import (
     format_value_event_name,
     get_recorded_win_reason,
 )
+from federation.state.state import FederationState
 from federation.writes.lost_changes import find_pending_lost_changes, write_deletion_conflicts
 from federation.writes.pending_records import (
     conflicts_to_record,
@@ -196,7 +197,7 @@ class FederationReconciler(Reconciler[str]):
         """Records and audits the dropped and voided events, until the commit is full."""
         for key, drop_record in iter_pending_drop_records(self.state, self._own_domain):
             proposal.write(*key, drop_record, principal=self.principal)
-            for entry in _iter_drop_audit_records(drop_record, key.read(self.state)):
+            for entry in _iter_drop_audit_records(self.state, key, drop_record):
                 self.audit(proposal, key.domain, entry)
             if proposal.is_full:
                 return
@@ -276,31 +277,34 @@ def _transfer_details(record: authority_pb2.AuthorityRecord) -> dict[str, str]:
 
 
 def _iter_drop_audit_records(
-    drop_record: facts_pb2.DroppedEvents, previous_record: facts_pb2.DroppedEvents | None
+    state: FederationState, key: Key[facts_pb2.DroppedEvents], drop_record: facts_pb2.DroppedEvents
 ) -> Iterator[audit_pb2.AuditRecord]:
     """Yields the audit entries for a changed record of dropped or voided events.
 
-    Voided events accumulate over all revocations, so only those that `previous_record` did not list are named.
+    Voided events accumulate over all revocations, so only those that the stored record does not list are named.
     """
     resource, verb = f"domains/{drop_record.domain}", "voided" if drop_record.voided else "dropped"
     if not drop_record.count:
         message = f"all events that were {verb} have been recovered"
         yield audit_pb2.AuditRecord(action="events.recovered", resource=resource, message=message)
         return
-    names = list(map(log_rollback.format_dropped_event, drop_record.events))
+    is_named = log_rollback.may_name_events(state, key.domain, drop_record)
+    omissions = log_rollback.format_omissions(drop_record, state.controller, is_named=is_named)
+    names = list(map(log_rollback.format_dropped_event, drop_record.events)) if is_named else []
     message = "events were dropped after a restore and can be recovered only from the controller that wrote them"
     if drop_record.voided:
         message = "events have no effect because a controller was revoked"
+        previous_record = key.read(state)
         known_events = previous_record.events if previous_record else ()
         known_names = set(map(log_rollback.format_dropped_event, known_events))
         names = [name for name in names if name not in known_names]
-    for start in range(0, len(names), EVENTS_PER_AUDIT_ENTRY):
+    for start in range(0, max(len(names), 1 if omissions else 0), EVENTS_PER_AUDIT_ENTRY):
         page = enumerate(names[start : start + EVENTS_PER_AUDIT_ENTRY], 1)
         yield audit_pb2.AuditRecord(
             action=f"events.{verb}",
             resource=resource,
             reason="EVENTS_DROPPED",
-            message=message,
+            message=message + omissions,
             details={
                 "count": log_rollback.format_dropped_count(drop_record),
                 **{f"event.{index:02}": name for index, name in page},

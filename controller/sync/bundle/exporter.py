@@ -146,7 +146,7 @@ class BundleExporter:
         finally:
             await cancel_and_wait(write_task)
         if state_report is not None:
-            await self._put_state_report(state_report)
+            await self._put_state_report(state_report, selection.withheld)
         if (wanted_feeds := self._options.wanted_feeds) is not None and wanted_feeds.feeds:
             await asyncio.to_thread(self._writer.put_wanted_feeds, wanted_feeds)
         return await asyncio.to_thread(self._writer.finish)
@@ -158,8 +158,19 @@ class BundleExporter:
         scope = get_link_scope(replica.config, replica.state, options.peer.controller)
         return options.verification.build_bundle_report(scope, options.create_ms)
 
-    async def _put_state_report(self, report: StateReport) -> None:
-        """Adds the report, and lists the keys of its mismatched sections, because the recipient cannot ask for them."""
+    async def _put_state_report(self, report: StateReport, withheld: Iterable[StreamId]) -> None:
+        """Adds the report, and lists the keys of its mismatched sections, because the recipient cannot ask for them.
+
+        The recipient cannot reach the position of a section with a `withheld` stream, so that section is left out.
+        """
+        omitted = {(stream.domain, stream.lane) for stream in withheld}
+        report = StateReport(
+            known_aspects=report.known_aspects,
+            digests=[digest for digest in report.digests if get_section(digest) not in omitted],
+            verdicts=[
+                verdict for verdict in report.verdicts if get_section(verdict) not in omitted
+            ],
+        )
         await asyncio.to_thread(self._writer.put_state_report, report)
         for verdict in report.verdicts:
             if verdict.mismatch:

@@ -119,6 +119,8 @@ async def _start_incarnation(replica: Replica, lost_incarnation: str, peer: str)
     """Starts a new incarnation after a log rollback, and raises an error that asks for a new import."""
     try:
         await replica.handle_log_rollback(lost_incarnation, peer)
+    except PeerError as error:
+        raise _chain_conflict_error(f"failed to import the bundle: {error}") from error
     except JournalClosed:
         _raise_log_rolled_back(
             "the exporter has events from this controller that are missing from the local log"

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from federation.events.chain import PRUNED_EVENT, seal
+from federation.sync.bundle_forks import BundleForkDetector
+from federation.sync.bundles import stream_positions
 from federation.sync.fork_search import ForkResult, PeerPosition, compare
+from federation.sync.link_scope import LinkScope
+from federation.sync.settings import PeerRole
 from federation.writes.receipt import Receipt
-from federation.writes.repair import truncate
+from federation.writes.repair import adopt, truncate
 from souverix.internal.v1 import event_pb2, sync_pb2
 from tests.federation_fixture import read_on
 from tests.unit.federation.sealed_tree import ZONE, Tree, facts, runs_of, stream_of, version
@@ -79,3 +85,31 @@ def test_a_revoked_key_cannot_substitute_another_version(hides_events: bool) -> 
     read_on(search, tree.root.read, sync_pb2.ForkFound(streams=[sync_pb2.StreamPosition()]))
 
     assert read_on(search, tree.root.read, sync_pb2.RunShown(run=run)) == ForkResult()
+
+
+@pytest.mark.parametrize("lost_writes", [1, 2, 3])
+def test_a_bundle_supplies_the_version_specified_by_the_revocation(lost_writes: int) -> None:
+    tree = forked(lost_writes)
+    root, region = tree.root, tree.region
+    region.expel(tree.zone.name)
+    root.receive(region.name, region.commits[-1].runs[0])
+    scope = LinkScope(
+        root.state,
+        root.identity.domain,
+        root.name,
+        PeerRole.CHILD,
+        region.name,
+        region.identity.domain,
+    )
+    detector = BundleForkDetector(scope, root.identity.incarnation)
+
+    read_on(detector.start(stream_positions(region.state, scope.is_accepted), ()), root.read)
+    for run in runs_of(tree.zone):
+        read_on(detector.add_run(run), root.read)
+    search = detector.compare()
+    found = read_on(search, root.read)
+    while isinstance(found, event_pb2.Run):
+        found = read_on(search, root.read, root.submit(partial(adopt, run=found, peer=region.name)))
+    root.submit(lambda p: truncate(p, found.local_truncations, region.name, found.adopted_offset))
+
+    assert version(root.state) == "new2"

@@ -237,3 +237,17 @@ def test_a_commit_leaves_the_ranking_of_many_keys_to_the_next_round(
     assert state.digests.count_unranked(state, section) == 1
     root.send_round(zone, 0)
     assert state.digests.count_unranked(state, section) == 0
+
+
+def test_a_wide_round_takes_one_step_per_reply(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("federation.sync.verification.DOMAINS_PER_FRAME", 1)
+    root, zone = connect()
+
+    assert root.send_round(zone, 0) == 3
+    assert root.verification.verified_ms == zone.verification.verified_ms == 0
+    assert root.send_round(zone, 0) == 3
+    assert root.verification.verified_ms == zone.verification.verified_ms == START_MS
+
+    root.link = LinkVerification(root.verification, root.scope, 0)
+    assert root.link.poll(0, START_MS, is_in_sync=True)
+    assert not root.link.poll(0, START_MS, is_in_sync=True)

@@ -6,6 +6,7 @@ import pytest
 
 from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import STREAM_SEALED
+from federation.rules.evidence import MAX_EVIDENCE_PER_STREAM
 from federation.state.state import FederationState
 from federation.sync.link_scope import LinkScope
 from federation.sync.name_claims import receive_on_link
@@ -175,3 +176,32 @@ def test_a_child_cannot_block_an_ancestors_stream_with_a_forged_run(tree: Tree, 
 
     run.seal.key_id = root.signer.key_id
     assert region.submit(lambda p: receive_on_link(p, scope, run)) is Receipt.ACCEPTED
+
+
+@pytest.mark.parametrize("forgery", ["signature", "events"])
+def test_a_forged_batch_is_not_reported_as_voided(tree: Tree, forgery: str) -> None:
+    root, region, zone = tree
+    root.expel(zone.name)
+    zone.write_policy("zone", "v1", request_id="honest")
+    if forgery == "signature":
+        zone.write_policy("zone", "v2", request_id="forged")
+        sender, [run] = zone, zone.commits[-1].runs
+        run.seal.signature = bytes(64)
+    else:
+        sender, [run] = region, zone.commits[-1].runs
+        run.events[:] = [event.replace(b"honest", b"forged") for event in run.events]
+
+    assert root.submit(lambda p: p.receive(sender.name, run)) is Receipt.QUARANTINED
+
+    assert not reported_requests(root)
+
+
+def test_a_report_says_when_late_batches_are_no_longer_stored(tree: Tree) -> None:
+    _, region, zone = tree
+    region.expel(zone.name)
+
+    for count in range(1, MAX_EVIDENCE_PER_STREAM + 1):
+        zone.write_policy("zone", "v1")
+        send_last_run(zone, region)
+        [(_, record)] = iter_pending_drop_records(region.state, "region")
+        assert record.late_batch_limit_reached == (count == MAX_EVIDENCE_PER_STREAM)

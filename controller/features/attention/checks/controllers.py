@@ -14,7 +14,9 @@ from controller.fleet.log_rollback import (
     MAX_REPEATS_PER_RESTORE,
     format_dropped_count,
     format_dropped_event,
+    format_omissions,
     get_latest_record,
+    may_name_events,
 )
 from controller.fleet.state_view import committed_state, get_authority_table
 from controller.fleet.twin.freshness import Freshness
@@ -280,8 +282,12 @@ def check_dropped_events(context: CheckContext, domain: str, subject: str) -> Ch
     since_ms = hlc_to_ms(write.stamp)
     if context.now_ms >= (end_ms := since_ms + DROPPED_EVENTS_ITEM_TTL_MS):
         return CheckResult()
-    event_list = "; ".join(map(format_dropped_event, drop_record.events[:MAX_LISTED_DROPS]))
-    event_list += "; …" if drop_record.count > MAX_LISTED_DROPS else ""
+    event_list = ""
+    if is_named := may_name_events(context.state_view, domain, drop_record):
+        event_list = ": " + "; ".join(
+            map(format_dropped_event, drop_record.events[:MAX_LISTED_DROPS])
+        )
+        event_list += "; …" if drop_record.count > MAX_LISTED_DROPS else ""
     severity, count = Severity.HIGH, format_dropped_count(drop_record)
     if drop_record.voided:
         advice = "Repeat the legitimate changes"
@@ -289,12 +295,12 @@ def check_dropped_events(context: CheckContext, domain: str, subject: str) -> Ch
             severity, advice = Severity.LOW, "All of them are automatic records"
         message = (
             f"{write.origin.controller} voided {count} of the events in domain {drop_record.domain} "
-            f"because a controller was revoked: {event_list}. {advice}"
+            f"because a controller was revoked{event_list}. {advice}"
         )
     else:
         message = (
             f"{write.origin.controller} dropped events from domain {drop_record.domain} after a restore and "
-            f"has not recovered {count} of them: {event_list}. If they are still missing after the "
+            f"has not recovered {count} of them{event_list}. If they are still missing after the "
             "controller that wrote them has reconnected, reapply the changes"
         )
     condition = Condition(
@@ -303,7 +309,7 @@ def check_dropped_events(context: CheckContext, domain: str, subject: str) -> Ch
         subject,
         severity,
         since_ms,
-        message,
+        message + format_omissions(drop_record, write.origin.controller, is_named=is_named),
         f"souverixctl get audit --domain {domain} --reason-code EVENTS_DROPPED -o yaml",
     )
     return CheckResult((condition,), end_ms)
