@@ -55,13 +55,14 @@ def check_signing_key(state: FederationState, origin: Origin, domain: str, key_i
     if state.validity.restrictions.revoked_incarnation(origin.controller) >= origin.incarnation:
         return STREAM_SEALED
     keys = state.keys
-    if not keys.list_granted_domains(origin.controller):
-        return KEY_SUPERSEDED if keys.is_retired(origin.controller, key_id) else ""
-    if not keys.has_key(origin.controller, key_id):
+    has_grant = bool(keys.list_granted_domains(origin.controller))
+    if has_grant and not keys.has_key(origin.controller, key_id):
         return KEY_UNKNOWN
     if is_restored(origin.incarnation) and state.has_lost_generation(origin):
         # The key from the backup was revoked, so a stream that starts with its signature could never be replicated.
         return KEY_NOT_VALID
+    if not has_grant:
+        return KEY_SUPERSEDED if keys.is_retired(origin.controller, key_id) else ""
     stream = StreamId(domain, origin, Lane.CONTROL)
     next_sequence = state.received(stream) + 1
     return keys.check_entitlement(

@@ -278,7 +278,7 @@ def _repair(
         yield [lambda p: truncate(p, result.local_truncations, peer, result.adopted_offset)]
         return REPAIRING
     if forks.needs_full_bundle or forks.unresolved:
-        at.controller.ledger.record_incomplete_bundle(peer, 0)
+        at.controller.ledger.record_incomplete_bundle(peer, 0, forks.unresolved)
     if forks.needs_full_bundle:
         return "the fork is not in the bundle"
     return f"{forks.unresolved[0]} has forked" if forks.unresolved else ""

@@ -255,9 +255,14 @@ class BundleImporter:
             ]
         return result
 
-    async def _record_incomplete(self, peer: BundlePeer) -> None:
+    async def _record_incomplete(
+        self, peer: BundlePeer, forked_streams: Iterable[StreamId] = ()
+    ) -> None:
         await asyncio.to_thread(
-            self._ledger.record_incomplete_bundle, peer.controller, self._now_ms
+            self._ledger.record_incomplete_bundle,
+            peer.controller,
+            self._now_ms,
+            set(forked_streams),
         )
 
     async def _verify_state(self, reader: BundleReader) -> None:
@@ -397,10 +402,10 @@ class BundleImporter:
             if fork_detector.needs_full_bundle and (
                 peer.is_parent or manifest.volume == manifest.volumes
             ):
-                await self._record_incomplete(peer)
+                await self._record_incomplete(peer, fork_detector.unresolved)
                 raise full_bundle_required_error(peer.controller)
             if unresolved := fork_detector.unresolved:
-                await self._record_incomplete(peer)
+                await self._record_incomplete(peer, unresolved)
                 raise _build_run_error(RunStatus.ROLLBACK, peer, unresolved[0])
             self._rejected_forks, self._skipped_streams = (
                 fork_detector.rejected,

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 
 from google.protobuf.field_mask_pb2 import FieldMask
@@ -145,9 +145,21 @@ class BundleLedger:
         self._get_or_create_peer(manifest.exporter).partial_import_counter = manifest.counter
         self._save()
 
-    def record_incomplete_bundle(self, controller: str, now_ms: int) -> None:
-        """Records that a peer's bundle lacked earlier data, until the next successful import."""
-        self._get_or_create_peer(controller).incomplete_bundle_time.FromMilliseconds(now_ms)
+    def record_incomplete_bundle(
+        self, controller: str, now_ms: int, forked_streams: Collection[StreamId] = ()
+    ) -> None:
+        """Records that a peer's bundle lacked earlier data, until the next successful import.
+
+        The peer's acknowledgements of `forked_streams` are forgotten, so that the next export has the local version.
+        The peer needs that version to repair the fork.
+        """
+        peer = self._get_or_create_peer(controller)
+        peer.incomplete_bundle_time.FromMilliseconds(now_ms)
+        held = [
+            each for each in peer.held if stream_from_message(each.stream) not in forked_streams
+        ]
+        del peer.held[:]
+        peer.held.extend(held)
         self._save()
 
     def list_incomplete_bundles(self) -> list[IncompleteBundle]:

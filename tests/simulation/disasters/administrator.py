@@ -141,7 +141,13 @@ class Administrator:
         if not signed.runs:
             return
         parent = leader_of(victim)
-        grant = grants.verify_grant(parent.state, victim.domain, signed)
+        try:
+            grant = grants.verify_grant(parent.state, victim.domain, signed)
+        except grants.GrantRejected:
+            # A revoked key proves nothing, so the product does not offer this admission. The zone joins again.
+            if parent.state.validity.restrictions.revoked_incarnation(victim.name):
+                return
+            raise
         if (lost := grants.lost_incarnation(parent.state, grant)) >= parent.identity.incarnation:
             parent.forgot(lost)
             self._fleet.settle()

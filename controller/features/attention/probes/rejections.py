@@ -71,6 +71,7 @@ def probe_incomplete_bundles(context: ProbeContext) -> Iterator[Condition]:
                 Severity.HIGH,
                 rejected_ms[peer.controller],
                 "the bundle does not continue from this controller's data; import the preceding volumes "
-                f"or bundles, or export a full bundle at {peer.controller}",
+                f"or bundles, or export a full bundle at {peer.controller}. If the import reported a fork, "
+                "first import a full bundle from this controller there",
                 f"souverixctl bundle export --to {context.controller} --full --out DIR",
             )
