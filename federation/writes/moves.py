@@ -155,6 +155,9 @@ def next_trigger(state: FederationState, move: DomainMove) -> MoveTrigger | None
             return MoveTrigger.ALL_COPIED
         case MovePhase.COPIED if read_reply(state, move, move.successor).HasField("serves"):
             return MoveTrigger.SUCCESSOR_READY
+        case MovePhase.COPIED if move.successor in state.authority.retired:
+            # The successor can never reply, and the source can never write again.
+            return MoveTrigger.SUCCESSOR_READY
     return None
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from controller.nodelink.stray_agents import GRACE_PERIOD_S, RETENTION_S
+from souverix.cli.exit_codes import ExitCode
 from souverix.node.main import main as souverix_node
 from souverix.v1.node_pb2 import MoveNodeRequest
 from tests.fleet.fleet import Controller, Fleet
@@ -149,3 +150,25 @@ def test_a_site_asks_for_a_full_bundle_after_losing_acknowledged_events(fleet: F
     fleet.advance(seconds=SETTLE_S)
     assert sorted(policies(site, "global")) == ["first", "second"]
     assert not site.attention("BUNDLE_INCOMPLETE")
+
+
+def test_a_move_under_a_domain_that_was_retired_meanwhile_is_reported(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("controller.features.attention.probes.moves.FINISH_WITHIN_MS", 10_000)
+    root, region = fleet.root, fleet.add_controller("region", level="regional")
+    fleet.add_controller("zone")
+    fleet.advance(seconds=5)
+    fleet.partition(region)
+    root.ctl(
+        "federation move zone --new-parent region --as moved --wait-timeout=1s",
+        code=ExitCode.TIMEOUT,
+    )
+    root.ctl("federation retire region --reason closed --yes")
+    fleet.advance(seconds=15)
+
+    [item] = root.attention("MOVE_STALLED")
+    root.ctl(item.next_step.removeprefix("souverixctl "))
+    fleet.advance(seconds=10)
+
+    assert not root.attention("MOVE_STALLED")

@@ -7,6 +7,7 @@ from functools import partial
 
 from controller.features.attention.checks.controllers import check_recovery_mode, check_revocation
 from controller.features.attention.probes.grants import INACTIVE_KEY_REASONS
+from controller.features.attention.probes.moves import check_progress
 from controller.features.attention.probes.streams import check_streams
 from controller.features.attention.state_check import CheckContext, DomainCheck
 from controller.features.peers.unapplied_batches import find_unapplied_batches
@@ -14,11 +15,13 @@ from controller.fleet import recovery
 from controller.fleet.attention.rules import AttentionLimits
 from federation.events.aspects import KEY_GRANT, RUN_DECISION
 from federation.events.codec import stream_from_message
+from federation.writes.domains import retire_domain
+from federation.writes.moves import MoveTrigger, advance, coordinated_moves
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import build_key_grant
 from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import controller_pb2
+from souverix.v1 import authority_pb2, controller_pb2
 from tests.simulation.fleet import Controller, Fleet, leader_of
 from tests.simulation.replica import Decide
 from tests.simulation.world import InvariantViolated
@@ -51,6 +54,7 @@ def follow_attention_items(fleet: Fleet, settle: Callable[[], None]) -> None:
 
 def _iter_actions(fleet: Fleet) -> Iterator[Action]:
     """Yields the requested actions, upstream first."""
+    command: Decide
     # The item of any other controller in recovery mode says that it ends the mode by catching up with its parent.
     if _list_next_steps(check_recovery_mode, fleet.root, fleet.root.domain):
         yield "confirms the membership", fleet.root, confirm_membership
@@ -74,6 +78,14 @@ def _iter_actions(fleet: Fleet) -> Iterator[Action]:
                     yield from _ask_parent(each, domain, f"repeats a transfer of {domain}", command)
                 case [_, _, "unapplied-batches", _, domain] if "accept them" in item.message:
                     yield from _accept_batches(each, domain)
+        for move in coordinated_moves(state):
+            for item in check_progress(state, move, LATER_MS):
+                match item.next_step.split():
+                    case [*_, domain, "--cancel"]:
+                        command = partial(advance, move=move, trigger=MoveTrigger.CANCEL)
+                        yield f"cancels the move of {domain}", each, command
+                    case [_, _, "retire", domain, *_]:
+                        yield f"retires {domain}", each, partial(_retire, domain=domain)
 
 
 def _list_next_steps(check: DomainCheck, at: Controller, domain: str) -> list[str]:
@@ -146,6 +158,11 @@ def grant_key(proposal: Proposal, child: Controller, *, is_replacement: bool = F
         is_replacement=is_replacement,
     )
     proposal.write(child.domain, f"controllers/{child.name}", KEY_GRANT, grant, principal=PRINCIPAL)
+
+
+def _retire(proposal: Proposal, domain: str) -> None:
+    write = partial(proposal.write, principal=PRINCIPAL)
+    retire_domain(write, proposal.state, authority_pb2.Retirement(domain=domain))
 
 
 def _repeat_transfer(proposal: Proposal, domain: str, master: str) -> None:

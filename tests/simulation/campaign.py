@@ -15,7 +15,7 @@ from itertools import combinations
 
 from tests.simulation.disasters.play import play_disaster
 from tests.simulation.history import Figures
-from tests.simulation.mix import SHARES
+from tests.simulation.mix import NOT_DURING_MOVES, SHARES
 from tests.simulation.run import simulate, simulate_rollouts
 
 #: Maximum number of worker processes. The smallest machine has two cores.
@@ -41,7 +41,7 @@ SCENARIOS: dict[str, Callable[..., Figures]] = {
 }
 
 #: The fault kinds that a scenario does not combine with the others, and leaves out of its table of pairs.
-SEPARATE_KINDS = {"rollouts": {"retirement"}}
+SEPARATE_KINDS = {"rollouts": {"retirement", "move"}, "disasters": {"move"}}
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +84,8 @@ class Summary:
     def missing_pairs(self) -> list[tuple[str, str]]:
         """The pairs of fault kinds that never occurred together, although the campaign was large enough."""
         pairs = combinations(self.kinds, 2) if self.seeds >= SEEDS_FOR_ALL_PAIRS else ()
-        return [pair for pair in pairs if not self.figures.pairs[pair]]
+        separate = {("move", kind) for kind in NOT_DURING_MOVES}
+        return [pair for pair in pairs if not self.figures.pairs[pair] and pair not in separate]
 
     def format_pairs(self) -> str:
         """Returns a table of the number of passing fleets in which two fault kinds both took effect."""

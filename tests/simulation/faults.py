@@ -20,9 +20,9 @@ class Faults:
         self._fleet = fleet
         self._world = fleet.world
 
-    def strike(self, *, spares_clocks: bool = False) -> None:
+    def strike(self) -> None:
         """Causes one random fault."""
-        chosen = self._world.chance.random() * (0.85 if spares_clocks else 1)
+        chosen = self._world.chance.random()
         if chosen < 0.15:
             self.cut()
         elif chosen < 0.55:

@@ -116,6 +116,8 @@ class Controller:
         self.is_dismissed = False
         #: True if its host runs its successor now.
         self.has_left = False
+        #: The controller that its host ran before a move, if any.
+        self.predecessor = ""
         #: Whether its parent declares it unasked. A move declares a successor.
         self.joins_at_start = not name
         self.skew_ms = world.between(-300, 300)
@@ -373,7 +375,8 @@ class Fleet:
     def is_retired(self, domain: str) -> bool:
         """Returns whether the root knows that a controller's domain, or one of its ancestors, is retired."""
         at = self.controller_of_domain.get(domain)
-        is_named = domain in leader_of(self.root).state.authority.retired
+        root = self.root.leader or max(self.root.replicas, key=lambda each: each.token)
+        is_named = domain in root.state.authority.retired
         return is_named or (at is not None and self.is_retired(at.parent_domain))
 
     def count_commits(self) -> int:
@@ -396,7 +399,7 @@ class Fleet:
     def switch(self, source: Controller, name: str, parent: Controller) -> Controller:
         """The host of a moved controller runs its successor from now on: with the same keys, and an empty log."""
         successor = Controller(self, len(self.controllers), parent.number, name)
-        successor.signers = source.signers
+        successor.signers, successor.predecessor = source.signers, source.name
         self.controllers.append(successor)
         self.parents.append(parent.number)
         self.contested.append(successor)

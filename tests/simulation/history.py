@@ -201,7 +201,10 @@ class History:
             self.forgetful.add(write.body().controller)
             self.faults.add("void-since" if write.body().reason == VOID_SINCE else "revocation")
         elif write.aspect == "retirement":
-            self.faults.add("retirement")
+            if not write.body().successor:
+                self.faults.add("retirement")
+        elif write.aspect == "domain_move":
+            self.faults.add("move")
         elif write.aspect == "name_collision":
             self.faults.add("collision")
         if write.request_id and write.aspect.contested:

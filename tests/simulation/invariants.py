@@ -130,7 +130,11 @@ def _path(fleet: Fleet, controller: Controller) -> list[Controller]:
 def _list_syncing_children(fleet: Fleet) -> list[Controller]:
     """Returns the controllers that must agree with their parent, which includes linked ones in a retired subtree."""
     members = fleet.members
-    return [each for each in fleet.controllers[1:] if each in members or each.is_linked]
+    return [
+        each
+        for each in fleet.controllers[1:]
+        if each in members or (each.is_linked and _state(each).authority.get_path(each.domain))
+    ]
 
 
 def _fail(invariant: str, message: str) -> None:

@@ -31,7 +31,11 @@ SHARES = {
     "pruning": 0.25,
     "collision": 0.25,
     "retirement": 0.15,
+    "move": 0.35,
 }
+
+#: A site move does not survive the loss of its records yet. In a fleet with these kinds, it follows the recovery.
+NOT_DURING_MOVES = frozenset({"restore", "rollback", "revocation", "void-since"})
 
 #: The time in which a fleet has the numbers of faults that `Mix.plan` lists.
 FAULTY_MS = 4_000
@@ -48,7 +52,7 @@ def draw_kinds(world: World) -> set[str]:
 
 
 class Mix:
-    """The faults of one fleet. Each scenario schedules restores and retirements itself."""
+    """The faults of one fleet. Each scenario schedules restores, retirements and moves itself."""
 
     def __init__(self, fleet: Fleet, kinds: Collection[str]) -> None:
         self.kinds = kinds

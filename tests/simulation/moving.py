@@ -8,11 +8,15 @@ end, and nothing that it writes after that is copied.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from controller.features.moves.blockers import find_move_blockers
 from controller.fleet.assignment.membership import get_assignment_after_reparenting
+from controller.fleet.recovery import require_not_recovering
 from controller.fleet.state_view import find_node_placement
+from federation.errors import WrongState
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, EXISTENCE, PLACEMENT, POLICY
 from federation.events.causality import covers
 from federation.events.codec import Write
@@ -45,16 +49,18 @@ POLICIES = ("policies/moved-0", "policies/moved-1")
 #: Share of the moves that an operator tries to cancel.
 CANCELLED = 0.15
 
+#: The fault kinds that can stall a move, so that an attention item asks for its cancellation.
+DISRUPTIVE = {"retirement", "collision"}
 
-def choices(fleet: Fleet) -> list[tuple[Controller, Controller]]:
+
+def choices(fleet: Fleet, candidates: Sequence[Controller]) -> list[tuple[Controller, Controller]]:
     """Returns the controllers that could move, each with a new parent."""
     return [
         (source, parent)
-        for source in fleet.members[1:]
-        for parent in fleet.members
-        if not any(
-            _state(each).authority.list_children(source.domain) for each in fleet.controllers
-        )
+        for source in candidates[1:]
+        for parent in candidates
+        if source.number not in fleet.parents
+        and source.courier is None
         and parent.number not in (source.number, source.parent)
     ]
 
@@ -62,19 +68,21 @@ def choices(fleet: Fleet) -> list[tuple[Controller, Controller]]:
 class Moving:
     """One move of one fleet, and what the controllers do about it."""
 
-    def __init__(self, fleet: Fleet) -> None:
+    def __init__(self, fleet: Fleet, source: Controller, parent: Controller) -> None:
         self._fleet = fleet
         self._world = world = fleet.world
-        self._source, self._parent = world.chance.choice(choices(fleet))
+        self._source, self._parent = source, parent
         above_both = [c for c in self._path(self._source)[1:] if c in self._path(self._parent)]
         self._coordinator = above_both[0] if world.happens(0.8) else above_both[-1]
         self._domain = f"d{len(fleet.controllers)}"
         self._is_ordered = False
         self._successor: Controller | None = None
+        self._phases: set[int] = set()
+        self._is_cancelled_by_user = False
         self._nodes: list[str] = []
         self._acknowledged: list[tuple[Key, Write]] = []
         self._intrusions: list[tuple[Key, Write]] = []
-        fleet.contested = [each for each in (self._source, self._parent) if each.number]
+        fleet.contested += [each for each in (self._source, self._parent) if each.number]
 
     def plan(self, duration_ms: int) -> None:
         """Plans the order, and writes before, during and after it."""
@@ -83,7 +91,7 @@ class Moving:
         world.after(ordered_ms, self._order)
         if world.happens(CANCELLED):
             world.after(ordered_ms + world.between(10, 400), self._cancel)
-        for _ in range(world.between(10, 30)):
+        for _ in range(world.between(5, 15)):
             world.after(world.between(0, duration_ms - 50), self._write)
 
     # Operators and nodes.
@@ -92,6 +100,11 @@ class Moving:
         def draft(proposal: Proposal) -> None:
             if not get_known_moves(proposal.state):
                 source, parent = self._source.domain, self._parent.domain
+                state = proposal.state
+                if not state.authority.records.keys() >= {source, parent} or self._is_blocked(
+                    proposal
+                ):
+                    raise WrongState("the move is blocked")
                 move = DomainMove(
                     source=source, parent=parent, successor=self._domain, principal=PRINCIPAL
                 )
@@ -105,12 +118,20 @@ class Moving:
             if error is not None:
                 self._world.after(100, self._order)
 
+        if self._fleet.healed:
+            return
         if self._coordinator.leader is None:
             self._world.after(100, self._order)
         else:
             self._coordinator.leader.submit(draft, answer)
 
+    def _is_blocked(self, proposal: Proposal) -> bool:
+        source, ancestor = self._source.domain, self._coordinator.domain
+        return any(find_move_blockers(proposal.state, source, ancestor, ancestor, proposal.wall_ms))
+
     def _cancel(self) -> None:
+        self._is_cancelled_by_user = True
+
         def draft(proposal: Proposal) -> None:
             for move in moves.coordinated_moves(proposal.state):
                 moves.advance(proposal, move, MoveTrigger.CANCEL)
@@ -209,7 +230,12 @@ class Moving:
             self._world.trace(f"{me.name} becomes {self._successor.name}")
 
     def _lead(self, replica: Replica, move: DomainMove) -> None:
-        state = replica.state
+        state, world = replica.state, self._world
+        if move.phase not in self._phases:
+            # Writes race with every step, also if the move outlasts the faults.
+            self._phases.add(move.phase)
+            for _ in range(world.between(1, 5)):
+                world.after(world.between(0, 150), self._write)
         subjects = list(state.iter_subjects(move.source, "nodes"))
         if MovePhase(move.phase) in moves.COPYING_PHASES and (
             left := find_nodes_to_move(state, move, subjects)
@@ -232,8 +258,11 @@ class Moving:
         if read_reply(state, move, me.domain).order_id or moves.reload_move(state, move) != move:
             return
         if MovePhase(move.phase) == MovePhase.ORDERED:
+            require_not_recovering(state, proposal.identity, "admit controllers")
             moves.write_reply(proposal, move, MoveReply(offer=ParentOffer(controller=me.name)))
         elif MovePhase(move.phase) == MovePhase.OFFERED:
+            if self._is_blocked(proposal):
+                return
             moves.close_source(proposal, move, me.signer_for(state).public_key)
         else:
             moves.write_reply(proposal, move, MoveReply(serves={}))
@@ -245,16 +274,32 @@ class Moving:
 
     # The check.
 
-    def check(self) -> None:
-        """Raises `InvariantViolated`."""
-        state = _state(self._coordinator)
-        if not (self._is_ordered or get_known_moves(state)):
-            return  # The order was lost with its replica, and never answered.
+    def _is_cut_off(self, write: Write) -> bool:
+        """Returns whether a former parent made a write, and was retired, perhaps before it could send the write."""
+        writer = self._fleet.by_name[write.origin.controller]
+        return writer is not self._source and self._fleet.is_retired(writer.domain)
+
+    def check(self) -> bool:
+        """Returns whether the site has moved. Raises `InvariantViolated`."""
+        state, source = _state(self._coordinator), self._source.domain
+        if self._fleet.is_retired(self._coordinator.domain):
+            return False
+        is_following = not self._fleet.is_retired(source) and bool(
+            self._successor or pause_reason(_state(self._source), source)
+        )
+        if not get_known_moves(state):
+            if self._is_ordered:
+                _fail(f"{self._coordinator.name} has forgotten the move")
+            return False  # The order was rejected, or lost with its replica.
         [move] = get_known_moves(state)
         if MovePhase(move.phase) == MovePhase.CANCELLED:
-            if pause_reason(_state(self._source), move.source) or self._successor is not None:
+            if not (self._is_cancelled_by_user or self._fleet.history.faults & DISRUPTIVE):
+                _fail("the move has stalled without a cause")
+            if is_following:
                 _fail(f"the move is cancelled, and {self._source.name} does not write again")
-            return
+            return False
+        if MovePhase(move.phase) == MovePhase.DONE and self._fleet.is_retired(self._domain):
+            return False
         if MovePhase(move.phase) != MovePhase.DONE or self._successor is None:
             raise InvariantViolated("I23", f"the move stays {MovePhase(move.phase).name}")
         self._fleet.history.figures.moves += 1
@@ -270,19 +315,21 @@ class Moving:
                 _fail(f"{self._coordinator.name} lacks the end of {stream}")
         there = _state(self._successor)
         for key, write in self._acknowledged:
-            if not _has(state, key, write):
+            if not (_has(state, key, write) or self._is_cut_off(write)):
                 _fail(f"{self._coordinator.name} lacks {key} of {write.dot}")
+        for key in (key for key, _ in self._acknowledged if state.siblings(key)):
             if key.aspect == PLACEMENT:
                 home = find_node_placement(there, key.subject)
                 if home is None or home.domain != self._domain:
                     _fail(f"{key.subject} lives in {home}")
             elif key.domain == move.source:
                 self._check_copies(key, state, there)
+        return True
 
     def check_intrusions(self) -> None:
         """Raises `InvariantViolated`."""
         for key, write in self._intrusions:
-            if not _has(_state(self._coordinator), key, write):
+            if not (_has(_state(self._coordinator), key, write) or self._is_cut_off(write)):
                 _fail(f"{self._coordinator.name} lacks {key} of {write.dot}")
             if self._copies(key, write):
                 _fail(f"{key} of {write.dot} was copied after its writer's end")
@@ -292,8 +339,8 @@ class Moving:
             each
             for each in self._fleet.history.by_key.get(self._new(key), ())
             if (origin := each.event().moved_from).domain
-            and (origin.dot.controller, origin.dot.sequence)
-            == (value.origin.controller, value.sequence)
+            and (origin.dot.controller, origin.dot.incarnation, origin.dot.sequence)
+            == (*value.origin, value.sequence)
             and each.body() == value.body()
         ]
 

@@ -188,7 +188,9 @@ class Namesakes:
         if state.winner(Key(own, NODE, PLACEMENT)) is not None:
             home = find_node_placement(state, NODE)
             spec = NODE_SPEC.require(state, home.domain, NODE) if home else None
-            if spec is None or spec.display_name != state.controller:
+            # A moved site's node keeps the name of the controller that created it.
+            names = {state.controller, self._fleet.by_name[state.controller].predecessor}
+            if spec is None or spec.display_name not in names:
                 _fail(f"{state.controller} has lost its own {NODE} to {home}")
 
 

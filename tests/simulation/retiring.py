@@ -40,7 +40,8 @@ class Retiring:
 
     def _write(self, child: Controller, proposal: Proposal) -> None:
         state = proposal.state
-        if state.authority.is_master_of_record(state.controller, child.parent_domain):
+        is_member = child.domain in state.authority.records
+        if is_member and state.authority.is_master_of_record(state.controller, child.parent_domain):
             retirement = authority_pb2.Retirement(domain=child.domain, principal=PRINCIPAL)
             retire_domain(partial(proposal.write, principal=PRINCIPAL), state, retirement)
             self._world.trace(f"{state.controller} retires {child.domain}")
@@ -65,7 +66,9 @@ class Retiring:
     def _check_link(self, child: Controller) -> None:
         parent = self._above(child)[0]
         offset = _state(parent).retired_at.get(child.domain)
-        if (offset is not None) != (child.is_dismissed and not child.is_linked):
+        if (offset is not None) != (
+            child.is_dismissed and not child.is_linked
+        ) and not child.has_left:
             _fail(f"{child.name} is linked: {child.is_linked}; retired with commit: {offset}")
         for data in parent.log.data[offset + 1 :] if offset is not None else ():
             for run in parent.parse(data).runs:

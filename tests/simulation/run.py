@@ -10,9 +10,9 @@ from tests.simulation import invariants
 from tests.simulation.attention import follow_attention_items
 from tests.simulation.clients import Clients
 from tests.simulation.faults import Faults
-from tests.simulation.fleet import TICK_MS, Fleet
+from tests.simulation.fleet import TICK_MS, Controller, Fleet
 from tests.simulation.history import Figures
-from tests.simulation.mix import FAULTY_MS, Mix, draw_kinds
+from tests.simulation.mix import FAULTY_MS, NOT_DURING_MOVES, Mix, draw_kinds
 from tests.simulation.moving import Moving, choices
 from tests.simulation.retiring import Retiring
 from tests.simulation.rollouts.play import RandomHistory
@@ -30,11 +30,6 @@ CLOCK_ROUNDS = 2
 
 #: For how long a fleet continues after its checks, with further faults, while domains are retired during a rollout.
 RETIRING_MS = 2_000
-
-#: Share of the other runs in which a site then moves, unless they have a rollout; and for how long there are writes and
-#: faults.
-MOVING = 0.45
-MOVING_MS = 2_500
 
 #: The parent of each controller in the fleets of `simulate_rollouts`.
 ROLLOUT_TREES = ((0, 0, 0), (0, 0, 0), (0, 0, 1), (0, 0, 1), (0, 0, 1, 1))
@@ -87,6 +82,9 @@ def _play(fleet: Fleet, mix: Mix, *, with_rollouts: bool) -> None:
     for kind in ("restore", "rollback"):
         if kind in mix.kinds:
             fleet.backups.plan(300, FAULTY_MS - 100, is_announced=kind == "restore")
+    has_move = "move" in mix.kinds and rollouts is None
+    if has_move and NOT_DURING_MOVES.isdisjoint(mix.kinds):
+        _plan_move(fleet, fleet.controllers)
     retiring = Retiring(fleet)
     if "retirement" in mix.kinds and not with_rollouts:
         for _ in range(world.between(1, 3)):
@@ -100,6 +98,14 @@ def _play(fleet: Fleet, mix: Mix, *, with_rollouts: bool) -> None:
     retiring.check()
     invariants.check(fleet)
     mix.namesakes.check()
+    if has_move and fleet.moving is None:
+        _move_after_recovery(fleet, mix.faults)
+    if fleet.moving is not None and fleet.moving.check():
+        fleet.moving.intrude()
+        come_to_rest(world, fleet)
+        fleet.moving.check_intrusions()
+    if has_move:
+        invariants.check(fleet)
     if rollouts is not None:
         _reconnect_air_gaps(fleet)
         if with_rollouts:
@@ -110,8 +116,6 @@ def _play(fleet: Fleet, mix: Mix, *, with_rollouts: bool) -> None:
         invariants.check(fleet)
         if with_rollouts and "retirement" in mix.kinds:
             _retire_during_rollout(fleet, mix, rollouts)
-    elif world.happens(MOVING):
-        _play_move(world, fleet, mix.faults)
     _reconnect_air_gaps(fleet)
 
 
@@ -140,22 +144,21 @@ def _retire_during_rollout(fleet: Fleet, mix: Mix, rollouts: RandomHistory) -> N
     invariants.check(fleet)
 
 
-def _play_move(world: World, fleet: Fleet, faults: Faults) -> None:
-    if not choices(fleet):
-        return
-    fleet.moving = moving = Moving(fleet)
+def _plan_move(fleet: Fleet, candidates: Sequence[Controller]) -> None:
+    if pairs := choices(fleet, candidates):
+        fleet.moving = Moving(fleet, *fleet.world.chance.choice(pairs))
+        fleet.moving.plan(FAULTY_MS)
+
+
+def _move_after_recovery(fleet: Fleet, faults: Faults) -> None:
+    world = fleet.world
+    _plan_move(fleet, fleet.members)
     fleet.go_on()
-    moving.plan(MOVING_MS)
     for _ in range(world.between(0, 6)):
-        world.after(world.between(50, MOVING_MS - 100), lambda: faults.strike(spares_clocks=True))
-    world.run_until(world.now_ms + MOVING_MS)
+        world.after(world.between(50, FAULTY_MS - 100), faults.strike)
+    world.run_until(world.now_ms + FAULTY_MS)
     faults.heal()
     come_to_rest(world, fleet)
-    moving.check()
-    moving.intrude()
-    come_to_rest(world, fleet)
-    moving.check_intrusions()
-    invariants.check(fleet)
 
 
 def _plan_requests(world: World, clients: Clients, strikes: Sequence[int]) -> None:

@@ -207,9 +207,8 @@ def play_append_only(seed: int, monkeypatch: pytest.MonkeyPatch) -> Fleet:
 
     Restores and revocations change earlier events, and the link of a retired or moved domain carries nothing.
     """
-    for kind in ("restore", "rollback", "revocation", "void-since", "retirement"):
+    for kind in ("restore", "rollback", "revocation", "void-since", "retirement", "move"):
         monkeypatch.setitem(SHARES, kind, 0.0)
-    monkeypatch.setattr("tests.simulation.run.MOVING", 0.0)
     return play(seed)
 
 

@@ -88,6 +88,7 @@ NEXT_STEPS = {
     "controller revoked": _AUDIT,
     "domain retired": _AUDIT,
     "move not closed": _AUDIT,
+    "move stalled": _AUDIT,
     "stream quarantined": _AUDIT,
     # These problems must be fixed on the controller's host, so the console can only link to the graph.
     "ca key failing": _CONTROLLERS,

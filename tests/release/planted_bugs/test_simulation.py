@@ -52,6 +52,7 @@ NEEDED_FAULTS = {
     "I17": "rollback",
     "I21": "collision",
     "I22": "retirement",
+    "I23": "move",
     "current-values-removed": "pruning",
     "fence-off": "pause",
     "refused-takes-place": "forgery revocation",
@@ -73,7 +74,6 @@ def test_planted_bug_is_detected_by_its_invariant(
     needed = NEEDED_FAULTS.get(name) or NEEDED_FAULTS.get(invariant, "")
     for kind in SHARES:
         monkeypatch.setitem(SHARES, kind, float(kind in ("partition", "transfer", *needed.split())))
-    monkeypatch.setattr("tests.simulation.run.MOVING", float(invariant == "I23"))
     monkeypatch.setattr("tests.simulation.fleet.WITH_ROLLOUTS", 0.0)
     monkeypatch.setattr("tests.simulation.fleet.SIZES", (3, 4, 4, 5))
     if name == "terms-unchecked":

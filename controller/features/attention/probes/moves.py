@@ -1,4 +1,4 @@
-"""Checks completed domain moves for writers that have not confirmed the move, and for writes after the cutoff."""
+"""Detects stalled domain moves, writers that have not confirmed a move, and writes after the cutoff."""
 
 from __future__ import annotations
 
@@ -9,13 +9,31 @@ from controller.features.attention.probe import ProbeContext, probe
 from controller.fleet.attention.rules import Severity
 from federation.events.identifiers import Lane
 from federation.state.moves import is_after_cutoff
-from federation.writes.moves import coordinated_moves
+from federation.state.state import FederationState
+from federation.writes.moves import (
+    OPEN_PHASES,
+    TRANSITIONS,
+    MovePhase,
+    MoveTrigger,
+    coordinated_moves,
+)
 from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.v1 import attention_pb2
 
 #: Time allowed for a former parent to confirm that a move has finished, which needs one round trip.
 CONFIRM_WITHIN_MS = 60_000
 
+#: Time after which an unfinished move is reported.
+FINISH_WITHIN_MS = 900_000
+
+MOVE_STALLED = AttentionKind(
+    attention_pb2.ATTENTION_KIND_MOVE_STALLED,
+    weight=20,
+    title="The move of {id} has not finished",
+    group_title="{count} domain moves in {domain} have not finished",
+    group_next_step="get attention --kind move-stalled --domain {domain}",
+    from_log=False,
+)
 MOVE_NOT_CLOSED = AttentionKind(
     attention_pb2.ATTENTION_KIND_MOVE_NOT_CLOSED,
     weight=15,
@@ -37,11 +55,38 @@ WRITES_NOT_MOVED = AttentionKind(
 
 @probe()
 def probe_moves(context: ProbeContext) -> Iterator[Condition]:
-    """Checks each completed move that this controller coordinated."""
+    """Checks each move that this controller coordinated."""
     for move in coordinated_moves(context.replica.state):
+        yield from check_progress(context.replica.state, move, context.now_ms)
         if move.HasField("end_time"):
             yield from _check_open_writers(context, move)
             yield from _check_late_writes(context, move)
+
+
+def check_progress(state: FederationState, move: DomainMove, now_ms: int) -> Iterator[Condition]:
+    """Reports an overdue move. For example, a domain was retired, or a restore lost the order to the new parent."""
+    phase, start_ms = MovePhase(move.phase), move.start_time.ToMilliseconds()
+    if phase not in OPEN_PHASES or now_ms - start_ms < FINISH_WITHIN_MS:
+        return
+    message = f"the move under {move.parent} is still in phase {phase.name}"
+    next_step = f"souverixctl get move {move.source}"
+    if (phase, MoveTrigger.CANCEL) in TRANSITIONS:
+        message += f"; cancel it, unless you can fix the cause that `{next_step}` shows"
+        next_step = f"souverixctl federation move {move.source} --cancel"
+    elif move.source in state.authority.retired:
+        message += (
+            f"; {move.source} was retired meanwhile, so retire {move.successor} to end the move"
+        )
+        next_step = f"souverixctl federation retire {move.successor} --reason REASON"
+    yield Condition(
+        MOVE_STALLED,
+        move.ancestor,
+        f"domains/{move.source}",
+        Severity.HIGH,
+        start_ms,
+        message,
+        next_step,
+    )
 
 
 def _check_open_writers(context: ProbeContext, move: DomainMove) -> Iterator[Condition]:
