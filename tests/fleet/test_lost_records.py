@@ -152,19 +152,18 @@ def test_a_site_asks_for_a_full_bundle_after_losing_acknowledged_events(fleet: F
     assert not site.attention("BUNDLE_INCOMPLETE")
 
 
-def test_a_move_under_a_domain_that_was_retired_meanwhile_is_reported(
+def test_a_move_that_stalls_is_reported_until_it_is_cancelled(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("controller.features.attention.probes.moves.FINISH_WITHIN_MS", 10_000)
     root, region = fleet.root, fleet.add_controller("region", level="regional")
-    fleet.add_controller("zone")
-    fleet.advance(seconds=5)
-    fleet.partition(region)
+    fleet.add_controller("zone", region)
+    root.restore(root.back_up())  # In recovery mode, the root accepts no new child.
+    fleet.advance(seconds=30)
     root.ctl(
-        "federation move zone --new-parent region --as moved --wait-timeout=1s",
+        "federation move zone --new-parent global --as moved --wait-timeout=1s",
         code=ExitCode.TIMEOUT,
     )
-    root.ctl("federation retire region --reason closed --yes")
     fleet.advance(seconds=15)
 
     [item] = root.attention("MOVE_STALLED")

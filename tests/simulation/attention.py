@@ -85,7 +85,7 @@ def _iter_actions(fleet: Fleet) -> Iterator[Action]:
                         command = partial(advance, move=move, trigger=MoveTrigger.CANCEL)
                         yield f"cancels the move of {domain}", each, command
                     case [_, _, "retire", domain, *_]:
-                        yield f"retires {domain}", each, partial(_retire, domain=domain)
+                        yield f"retires {domain}", each, partial(retire, domain=domain)
 
 
 def _list_next_steps(check: DomainCheck, at: Controller, domain: str) -> list[str]:
@@ -160,7 +160,8 @@ def grant_key(proposal: Proposal, child: Controller, *, is_replacement: bool = F
     proposal.write(child.domain, f"controllers/{child.name}", KEY_GRANT, grant, principal=PRINCIPAL)
 
 
-def _retire(proposal: Proposal, domain: str) -> None:
+def retire(proposal: Proposal, domain: str) -> None:
+    """Retires a domain."""
     write = partial(proposal.write, principal=PRINCIPAL)
     retire_domain(write, proposal.state, authority_pb2.Retirement(domain=domain))
 
