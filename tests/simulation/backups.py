@@ -1,13 +1,13 @@
 """Restores of backups: a controller's log and its other files are replaced by an earlier copy, as after a restore of
 a disk or a virtual machine.
 
-Invariant I17: a repair ends. Between two restores, a log replaces its version of a stream at most once because of the
-controllers below, and once because of each controller above.
+Invariant I17: a repair ends. Between two restores, a log replaces its version of a stream at most once because of
+each child, which may have the only copy of some events, and once because of each controller above.
 """
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, NamedTuple
 
 from federation.events.aspects import ACTUAL_STATE
@@ -61,6 +61,8 @@ class Backups:
         #: How often a log replaced a version of a stream: controller, its number of restores until then, and last
         #: chain hash.
         self._given_up: Counter[tuple[str, int, bytes]] = Counter()
+        #: The children whose versions have replaced each of those.
+        self._adopted_from: defaultdict[tuple[str, int, bytes], set[str]] = defaultdict(set)
         self._last_planned: Controller | None = None
 
     def plan(self, first_ms: int, last_ms: int, *, is_announced: bool) -> None:
@@ -163,7 +165,10 @@ class Backups:
                 continue
             version = (controller.name, self._restores[controller.name], each.dropped_hash)
             self._given_up[version] += 1
-            if self._given_up[version] > 1 + len(self._fleet.network.path(controller.number, 0)):
+            if self._fleet.by_name[repair.peer].parent == controller.number:
+                self._adopted_from[version].add(repair.peer)
+            ancestors = len(self._fleet.network.path(controller.number, 0))
+            if self._given_up[version] > max(1, len(self._adopted_from[version])) + ancestors:
                 stream = stream_from_message(each.stream)
                 raise InvariantViolated(
                     "I17",
