@@ -173,6 +173,8 @@ class ReappendQueue:
     def __init__(self) -> None:
         #: Offset of the truncating commit -> offsets of the commits with the dropped events.
         self._waiting: dict[int, list[int]] = {}
+        #: Truncations that wait for an earlier one, which happens while this controller cannot sign.
+        self._started: deque[int] = deque()
         self._offsets: deque[int] = deque()
         self._events_done = 0
         #: Offset of the commit that truncated the streams.
@@ -190,14 +192,21 @@ class ReappendQueue:
 
     def start(self, truncation_offset: int) -> None:
         """Queues the events that a truncation dropped. Called when replay reaches the truncation's commit."""
-        self._offsets = deque(self._waiting.pop(truncation_offset, ()))
-        self.truncation_offset, self._events_done = truncation_offset, 0
+        if truncation_offset in self._waiting:
+            self._started.append(truncation_offset)
+        self._start_next()
+
+    def _start_next(self) -> None:
+        if self._started and not self._offsets:
+            self.truncation_offset, self._events_done = self._started.popleft(), 0
+            self._offsets = deque(self._waiting.pop(self.truncation_offset))
 
     def record_progress(self, offset: int, event_count: int) -> None:
         """Records that all commits before `offset`, and the first `event_count` events at `offset`, are reappended."""
         while self._offsets and self._offsets[0] < offset:
             self._offsets.popleft()
         self._events_done = event_count
+        self._start_next()
 
     def next_offsets(self, count: int) -> list[int]:
         """Returns the offsets of up to `count` commits to reappend next."""

@@ -72,6 +72,8 @@ class BundleForkDetector:
     def __init__(self, scope: LinkScope, incarnation: str) -> None:
         #: The stream forks that the peer, a child, must drop.
         self.rejected: dict[StreamId, RejectedVersion] = {}
+        #: True if a parent's manifest contradicts a local stream. If this volume cannot repair that, a full bundle can.
+        self.contradicts_parent = False
         self._scope = scope
         self._state = scope.state
         self._incarnation = incarnation
@@ -107,6 +109,8 @@ class BundleForkDetector:
                 self._reject(head, rejected_ends[head.chain_hash])
             else:
                 self._heads[stream] = head
+            if self._peer_is_parent and head.sequence <= state.received(stream):
+                self.contradicts_parent |= state.limit(stream) is None
 
     @property
     def lost_incarnation(self) -> str:

@@ -120,7 +120,8 @@ class Courier:
         # The ledger's times are left out, because each import changes them, and the courier would never be idle.
         peer = way.sender.ledger.peer(way.receiver.name) or bundle_pb2.LedgerPeer()
         known = bundle_pb2.LedgerPeer(held=peer.held, rejected_versions=peer.rejected_versions)
-        return logs, known.SerializeToString(), way.error
+        incomplete = [each.peer for each in way.receiver.ledger.list_incomplete_bundles()]
+        return logs, known.SerializeToString(), way.error, incomplete
 
     def _carry(self, direction: int) -> None:
         fleet, world, way = self._fleet, self._fleet.world, self._directions[direction]
@@ -260,6 +261,8 @@ def _import(at: Replica, bundle: Bundle) -> Generator[list[Decide], list[Any], s
     positions = clamp_peer_positions(manifest.held, state)
     positions |= {stream: fork.last_sequence for stream, fork in forks.rejected.items()}
     ledger.record_import(manifest, positions, 0, None, forks.rejected.values())
+    if forks.contradicts_parent:
+        ledger.record_incomplete_bundle(sender.name, 0)
     return ""
 
 

@@ -172,6 +172,7 @@ class BundleImporter:
         #: The stream forks that the exporter (a child) must discard.
         self._rejected_forks: dict[StreamId, bundle_pb2.RejectedVersion] = {}
         self._skipped_streams: set[StreamId] = set()
+        self._contradicts_parent = False
         #: The returned streams whose signing key was unknown when the current pass reached them.
         self._streams_awaiting_keys: set[StreamId] = set()
         self._replica = replica
@@ -407,6 +408,7 @@ class BundleImporter:
             if unresolved := fork_detector.unresolved:
                 await self._record_incomplete(peer, unresolved)
                 raise _build_run_error(RunStatus.ROLLBACK, peer, unresolved[0])
+            self._contradicts_parent = fork_detector.contradicts_parent
             self._rejected_forks, self._skipped_streams = (
                 fork_detector.rejected,
                 fork_detector.skipped,
@@ -649,6 +651,10 @@ class BundleImporter:
             self._wanted_feeds,
             self._rejected_forks.values(),
         )
+        if self._contradicts_parent:
+            await asyncio.to_thread(
+                self._ledger.record_incomplete_bundle, manifest.exporter, self._now_ms
+            )
 
 
 def _build_run_error(

@@ -9,6 +9,8 @@ from federation.errors import PeerError
 from federation.events.aspects import POLICY
 from federation.events.codec import ASPECTS, BODY_TAGS, stream_to_message
 from federation.events.identifiers import Key, Lane, StreamId
+from federation.sync.bundle_forks import BundleForkDetector
+from federation.sync.bundles import stream_positions
 from federation.sync.fork_search import (
     ForkResult,
     PeerPosition,
@@ -16,6 +18,8 @@ from federation.sync.fork_search import (
     compare,
     plan_parent_truncations,
 )
+from federation.sync.link_scope import LinkScope
+from federation.sync.settings import PeerRole
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
 from federation.writes.repair import reappend_masked, truncate
@@ -417,3 +421,41 @@ def test_write_that_observed_a_version_dropped_by_a_child_hides_nothing(
     connected(region, root)
     assert versions(root, "region-a") == versions(region, "region-a")
     assert versions(root, "region-a") >= {"v1", "x1"}
+
+
+def test_a_second_truncation_keeps_the_events_that_await_reappending(
+    root: MemoryController, region: MemoryController
+) -> None:
+    connected(region, root)
+    stream = stream_of(region)
+    region.write_policy("region-a", "v1", subject="policies/other")
+    first_seal = region.commits[-1].runs[0].seal
+    region.write_policy("region-a", "v2")
+
+    region.submit(lambda p: truncate(p, {stream: first_seal}, root.name))
+    region.submit(lambda p: truncate(p, {stream: event_pb2.Seal()}, root.name))
+    region.go_on_after("1")
+
+    assert set(region.state.iter_subjects("region-a", "policies")) == {
+        "policies/other",
+        "policies/p1",
+    }
+    assert not region.replayed().reappend_queue
+
+
+def test_a_parents_manifest_reveals_a_fork_without_any_events(
+    root: MemoryController, region: MemoryController
+) -> None:
+    def contradicts_parent() -> bool:
+        scope = LinkScope(region.state, "region-a", region.name, PeerRole.PARENT, root.name, ROOT)
+        detector = BundleForkDetector(scope, region.identity.incarnation)
+        read_on(detector.start(stream_positions(root.state, lambda _: True), ()), region.read)
+        return detector.contradicts_parent
+
+    connected(region, root)
+    end = forget(region, "v1")
+    connected(region, root)
+    region.set_back(end)
+    assert not contradicts_parent()
+    forget(region, "w1", "w2")
+    assert contradicts_parent()

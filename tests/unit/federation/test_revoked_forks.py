@@ -113,3 +113,20 @@ def test_a_bundle_supplies_the_version_specified_by_the_revocation(lost_writes: 
     root.submit(lambda p: truncate(p, found.local_truncations, region.name, found.adopted_offset))
 
     assert version(root.state) == "new2"
+
+
+def test_a_revoked_writer_keeps_its_valid_events_against_a_childs_fork() -> None:
+    tree = Tree()
+    region, stream, end = tree.region, stream_of(tree.region), len(tree.region.commits)
+    region.write_policy("region-a", "only at the zone")
+    tree.zone.receive_from(region)
+    region.set_back(end)
+    region.write_policy("region-a", "valid")
+    tree.root.receive_from(region)
+    tree.root.expel(region.name)
+    region.receive_from(tree.root)
+    region.go_on()
+
+    _, above = connected(tree.zone, region)
+
+    assert above.comparison == ForkResult(peer_truncations={stream: 0})
