@@ -44,6 +44,26 @@ class Truncation(NamedTuple):
 class Truncations(dict[StreamId, list[Truncation]]):
     """All truncations of one log, by stream."""
 
+    def __init__(self) -> None:
+        super().__init__()
+        #: By stream and peer: the commit offset and last sequence number of the latest adopted run.
+        self._last_adopted: dict[tuple[StreamId, str], tuple[int, int]] = {}
+        #: By stream and peer: the commit offset of the latest adopted run that the next one did not continue.
+        self._abandoned_offsets: dict[tuple[StreamId, str], int] = {}
+
+    def record_adopted(self, commit: event_pb2.Commit) -> None:
+        """Tracks a commit's adopted runs. Checkpoints omit them, because no comparison outlasts its process."""
+        for adopted in commit.repair.adopted:
+            source = stream_from_message(adopted.run.stream), adopted.peer
+            offset, sequence = self._last_adopted.get(source, (-1, 0))
+            if adopted.run.first_sequence != sequence + 1:
+                self._abandoned_offsets[source] = offset
+            self._last_adopted[source] = commit.offset, adopted.run.seal.sequence
+
+    def is_adoption_contiguous(self, stream: StreamId, peer: str, first_offset: int) -> bool:
+        """Returns whether the runs adopted from `peer` since `first_offset` have consecutive sequence numbers."""
+        return self._abandoned_offsets.get((stream, peer), -1) < first_offset
+
     def has_adopted_from(self, stream: StreamId, peer: str) -> bool:
         """Returns whether the stream has already been truncated in order to adopt the fork from `peer`."""
         return any(truncation.peer == peer for truncation in self.get(stream, ()))

@@ -358,6 +358,7 @@ class FederationState:
 
     def _apply_repair(self, commit: event_pb2.Commit, applied_commit: AppliedCommit) -> None:
         repair = commit.repair
+        self.validity.truncations.record_adopted(commit)
         if repair.truncations:
             self.validity.truncate(parse_truncations(commit))
             self.reappend_queue.start(commit.offset)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from federation.errors import PeerError
 from federation.events.aspects import KEY_SUCCESSION
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
@@ -38,7 +39,15 @@ def truncate(
     `streams` maps each stream to the seal of the last event to keep, which is empty to keep nothing. `adopted_offset`
     is the first commit that contains part of the peer's fork, or None if none is stored yet. Truncating one of this
     controller's own streams starts a new incarnation.
+
+    Raises:
+        PeerError: If a concurrent session or import has also adopted the fork. Replaying both copies would fail.
     """
+    is_contiguous = proposal.state.validity.truncations.is_adoption_contiguous
+    if adopted_offset is not None and not all(
+        is_contiguous(stream, peer, adopted_offset) for stream in streams
+    ):
+        raise PeerError(f"another repair of the fork from {peer} is in progress; try again")
     repair = proposal.repair
     repair.peer = peer
     for stream, last_seal in sorted(streams.items()):

@@ -318,6 +318,10 @@ class Endpoint:
         self._chains[stream] = run.seal.chain_hash
         return verify_run(stream, run, follows, state.keys, state.decoder)
 
+    def _close_if_rejected(self, value: None, error: Exception | None) -> None:
+        if isinstance(error, PeerError) and self.open:
+            self.close(str(error))
+
     def _compare(self, answer: Any) -> None:
         """Continues the comparison until it asks the peer, or ends."""
         if self._comparing is None or not self.open:
@@ -348,7 +352,7 @@ class Endpoint:
         elif outcome.local_truncations:
             replica.submit(
                 lambda p: truncate(p, outcome.local_truncations, peer, outcome.adopted_offset),
-                _ignore,
+                self._close_if_rejected,
             )
         elif outcome.peer_truncations:
             demand = sync_pb2.Truncate()

@@ -136,8 +136,11 @@ async def _truncate(
     """Truncates forked streams, and raises an error that asks for the bundle to be imported again."""
     journal = replica.journal()
     # The commit restarts this replica, which closes the journal.
-    with suppress(JournalClosed, WriteOutcomeUnknown):
-        await journal.submit(lambda proposal: truncate(proposal, streams, peer, adopted_offset))
+    try:
+        with suppress(JournalClosed, WriteOutcomeUnknown):
+            await journal.submit(lambda proposal: truncate(proposal, streams, peer, adopted_offset))
+    except PeerError as error:
+        raise _chain_conflict_error(f"failed to import the bundle from {peer}: {error}") from error
     _raise_log_rolled_back(
         "the bundle contains a different fork of an event stream, which replaces the local fork"
     )

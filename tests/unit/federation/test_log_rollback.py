@@ -459,3 +459,16 @@ def test_a_parents_manifest_reveals_a_fork_without_any_events(
     assert not contradicts_parent()
     forget(region, "w1", "w2")
     assert contradicts_parent()
+
+
+def test_only_the_later_of_two_concurrent_repairs_truncates(
+    root: MemoryController, region: MemoryController
+) -> None:
+    write_two_versions(region, root)
+    earlier, later = connected(region, root), connected(region, root)
+
+    with pytest.raises(PeerError, match="another repair"):
+        repaired(*earlier)
+    repaired(*later)
+
+    assert versions(root, "region-a") == versions(region, "region-a") == {"v1", "w1"}
