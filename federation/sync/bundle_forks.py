@@ -23,6 +23,7 @@ from federation.sync.fork_search import (
     compare,
     get_chain_hash,
     has_position,
+    has_revoked_end,
     plan_parent_truncations,
     read_seal,
     resolves_forks,
@@ -203,7 +204,21 @@ class BundleForkDetector:
             result: ForkResult = done.value
         for stream, last_sequence in result.peer_truncations.items():
             self._reject(self._heads[stream], last_sequence)
+        if not self._peer_is_parent:
+            yield from self._reject_unsent_forks()
         return result
+
+    def _reject_unsent_forks(self) -> LogQuery[None]:
+        """Rejects a child's forks of this controller's revoked streams. They are void, so no bundle contains them."""
+        state = self._state
+        for stream, head in self._heads.items():
+            if (
+                stream.origin.controller == state.controller
+                and stream not in self._versions
+                and head.sequence <= state.received(stream)
+                and (yield from has_revoked_end(state, stream))
+            ):
+                self._reject(head, 0)
 
     @property
     def needs_full_bundle(self) -> bool:

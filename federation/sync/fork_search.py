@@ -356,7 +356,7 @@ def compare(
             continue
         if (
             was_dropped
-            or (is_fork and (yield from _has_revoked_end(state, stream)))
+            or (is_fork and (yield from has_revoked_end(state, stream)))
             or truncations.has_adopted_from(stream, peer)
             # Adopt at most one child's fork of an upstream stream. The stream's writer resolves the rest.
             or (is_fork and not is_own and truncations.has_adopted_from_child(stream))
@@ -373,7 +373,7 @@ def compare(
     return result
 
 
-def _has_revoked_end(state: FederationState, stream: StreamId) -> LogQuery[bool]:
+def has_revoked_end(state: FederationState, stream: StreamId) -> LogQuery[bool]:
     """Returns whether the stream is revoked, and the log has all its valid events. No fork may replace them."""
     end = state.validity.restrictions.revoked_end(stream, state.authority.is_within)
     if end is None or state.received(stream) < end.last:

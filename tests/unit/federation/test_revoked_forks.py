@@ -130,3 +130,9 @@ def test_a_revoked_writer_keeps_its_valid_events_against_a_childs_fork() -> None
     _, above = connected(tree.zone, region)
 
     assert above.comparison == ForkResult(peer_truncations={stream: 0})
+
+    # Across an air gap, the manifest is enough.
+    detector = BundleForkDetector(above.session.scope, region.identity.incarnation)
+    read_on(detector.start(stream_positions(tree.zone.state, lambda _: True), ()), region.read)
+    read_on(detector.compare(), region.read)
+    assert list(detector.rejected) == [stream]
