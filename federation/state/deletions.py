@@ -50,12 +50,23 @@ def deletion_context(
     return join((write.context, write.dot) for write in writes)
 
 
+def is_deleted(aspects: Mapping[Aspect, Siblings]) -> bool:
+    """Returns whether a resource has been deleted, and no concurrent write says that it exists."""
+    existence = aspects.get(EXISTENCE, ())
+    for write in existence:
+        if write.unchecked_body().exists:
+            return False
+    return bool(existence)
+
+
 def find_lost_values(aspects: Mapping[Aspect, Siblings]) -> list[Write]:
-    """Returns the updates to a deleted resource that were concurrent with its deletion."""
-    deletions = aspects.get(EXISTENCE, ())
-    if not deletions or any(write.body_as(EXISTENCE).exists for write in deletions):
+    """Returns the updates to a deleted resource that were concurrent with its deletion.
+
+    After a rollback, such an update can have the same origin as the deletion.
+    """
+    if not is_deleted(aspects):
         return []
-    deletion_contexts = [_decode_deletion_context(write.event()) for write in deletions]
+    deletion_contexts = [_decode_deletion_context(write.event()) for write in aspects[EXISTENCE]]
     return [
         write
         for aspect in VALUE_ASPECTS

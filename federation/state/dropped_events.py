@@ -1,8 +1,8 @@
-"""Tracks other controllers' events that were dropped by a fork repair and have not been recovered.
+"""Tracks events that were dropped by a fork repair and have not been recovered.
 
 A truncation can drop events written by another controller (see `federation.rules.truncation`). The writer normally
 reappends them. If its log was restored a second time, however, it may no longer have them, and the events are lost even
-though they were once durable on this controller.
+though they were once durable on this controller. A writer does not reappend the events of a revoked stream either.
 
 This controller cannot distinguish the two cases, so it publishes a record of the dropped events and updates the record
 as they are recovered. `federation.state.voided_events` uses the same record for events that a revocation has voided.
@@ -66,7 +66,7 @@ def _get_event_identity(write: Write) -> EventIdentity:
 
 
 class DroppedEvents:
-    """Other controllers' events that were dropped from this log and have not been recovered."""
+    """Events that were dropped from this log and have not been recovered."""
 
     def __init__(self) -> None:
         #: The missing events of each domain. A domain's entry remains when it becomes empty.

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from typing import Protocol
 from zlib import crc32
 
-from federation.events.aspects import AUDIT, DECLARED, EXISTENCE
+from federation.events.aspects import AUDIT, DECLARED
 from federation.events.codec import Write
 from federation.events.identifiers import StreamId, as_key
 from federation.events.merge import Siblings, merge
@@ -21,6 +21,7 @@ from federation.rules.authority import AuthorityTable
 from federation.rules.streams import StreamState
 from federation.rules.validity import ValidityChecker
 from federation.state.applied import TRANSITION_ASPECTS, AppliedCommit, AuditItem, as_audit_item
+from federation.state.deletions import is_deleted
 from federation.state.digests import Section, StateDigests
 from federation.state.requests import IdempotencyCache
 from federation.state.table import SubjectTable
@@ -101,12 +102,9 @@ def merge_fast_path(
             [replaced] = previous
             is_reported = replaced.sequence > last_applied and replaced.origin == origin
             previous_checksum = crc32(replaced.raw, replaced.sequence)
-        if aspect.contested:
-            # Another controller may have deleted the subject concurrently (see `federation.state.deletions`).
-            existence = aspects.get(EXISTENCE)
-            if existence and (len(existence) > 1 or existence[0].origin != origin):
-                yield write
-                continue
+        if aspect.contested and is_deleted(aspects):
+            yield write  # The deletion may have been concurrent.
+            continue
         aspects[aspect] = values
         # This is `StateDigests.replace_values` for a single value, without the function calls.
         sums[aspect] += crc32(raw, sequence) - previous_checksum

@@ -65,7 +65,7 @@ from federation.state.applied import TRANSITION_ASPECTS, AppliedCommit, RecentAu
 from federation.state.applied import AuditItem as AuditItem
 from federation.state.confirmations import Confirmations
 from federation.state.conflicts import ConflictLedger
-from federation.state.deletions import find_lost_values
+from federation.state.deletions import find_lost_values, is_deleted
 from federation.state.digests import RANKING_ASPECTS, Section, StateDigests
 from federation.state.dropped_events import DroppedEvents
 from federation.state.fast_path import merge_fast_path
@@ -313,8 +313,7 @@ class FederationState:
             if dropped_by is not None:
                 if stream.origin.controller == self.controller:
                     self.reappend_queue.record_dropped(offset, dropped_by)
-                else:
-                    self.dropped.add(stream.domain, decode_run(self.decoder, stream, run).writes)
+                self.dropped.add(stream.domain, decode_run(self.decoder, stream, run).writes)
                 continue
             received_run = (
                 prepared_runs.get((stream, run.first_sequence)) if prepared_runs else None
@@ -411,7 +410,7 @@ class FederationState:
             self.timestamp_caps.track_future_events(
                 stream, run.seal.chain_hash, received_run.writes, commit.time_ms, commit.clock
             )
-            self.dropped.record_applied(stream.domain, received_run.writes)
+        self.dropped.record_applied(stream.domain, received_run.writes)
         applied_commit.streams.add(stream)
         self.stream_directory.record_append(stream, offset)
         control_offsets = self.control_offsets
@@ -481,12 +480,7 @@ class FederationState:
         if aspect.contested:
             if write.term < self.authority.get_term(domain):
                 self._report_late_write(key, write, applied_commit)
-            # A write cannot be concurrent with a deletion by the same origin.
-            existence = aspects.get(EXISTENCE, ())
-            has_other_writer = len(existence) > 1 or (
-                existence and existence[0].origin != write.origin
-            )
-            if has_other_writer or aspect == EXISTENCE:
+            if aspect == EXISTENCE or is_deleted(aspects):
                 self._update_lost_changes(key, aspects)
         if stream.lane is Lane.CONTROL:
             self._apply_control_record(stream, key, write, applied_commit)

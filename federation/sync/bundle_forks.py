@@ -22,12 +22,11 @@ from federation.sync.fork_search import (
     build_peer_position,
     compare,
     get_chain_hash,
+    get_revoked_end,
     has_position,
-    has_revoked_end,
     plan_parent_truncations,
     read_seal,
     resolves_forks,
-    third_party_revocation,
 )
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
@@ -99,7 +98,7 @@ class BundleForkDetector:
             head = build_peer_position(stream, position)
             is_local_decision = resolves_forks(
                 state, stream, scope.peer, peer_is_parent=self._peer_is_parent
-            ) or third_party_revocation(state, stream, scope.peer)
+            ) or get_revoked_end(state, stream)
             # After a rollback, this controller may not know a domain in which it has written.
             is_in_scope = scope.is_unambiguous if self._peer_is_parent else scope.is_shared
             if not (is_local_decision and is_in_scope(stream.domain)) or (
@@ -136,6 +135,18 @@ class BundleForkDetector:
     def skipped(self) -> set[StreamId]:
         """The streams whose events must not be imported, because the peer has the wrong fork."""
         return {*self.rejected, *filter(self._state.limit, self._mismatched)}
+
+    @property
+    def resend_after(self) -> dict[StreamId, int]:
+        """The positions that replace the peer's acknowledgements in streams of which it has the wrong fork."""
+        state = self._state
+        void_forks = {
+            stream: 0
+            for stream, head in self._heads.items()
+            if (limit := state.limit(stream))
+            and head.sequence <= limit.last <= state.received(stream)
+        }
+        return void_forks | {stream: fork.last_sequence for stream, fork in self.rejected.items()}
 
     @property
     def unresolved(self) -> list[StreamId]:
@@ -204,21 +215,7 @@ class BundleForkDetector:
             result: ForkResult = done.value
         for stream, last_sequence in result.peer_truncations.items():
             self._reject(self._heads[stream], last_sequence)
-        if not self._peer_is_parent:
-            yield from self._reject_unsent_forks()
         return result
-
-    def _reject_unsent_forks(self) -> LogQuery[None]:
-        """Rejects a child's forks of this controller's revoked streams. They are void, so no bundle contains them."""
-        state = self._state
-        for stream, head in self._heads.items():
-            if (
-                stream.origin.controller == state.controller
-                and stream not in self._versions
-                and head.sequence <= state.received(stream)
-                and (yield from has_revoked_end(state, stream))
-            ):
-                self._reject(head, 0)
 
     @property
     def needs_full_bundle(self) -> bool:

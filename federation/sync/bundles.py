@@ -80,7 +80,11 @@ class BundleSelection:
 def stream_positions(
     state: FederationState, is_selected: Callable[[StreamId], bool]
 ) -> list[sync_pb2.StreamPosition]:
-    """Returns the positions of the streams selected by `is_selected`, in a stable order."""
+    """Returns the positions of the streams selected by `is_selected`, in a stable order.
+
+    A stream that contradicts its revocation is left out, so that the peer sends the valid version.
+    """
+    contradicted = state.validity.discovered.contradicted
     return [
         sync_pb2.StreamPosition(
             stream=stream_to_message(stream),
@@ -88,7 +92,7 @@ def stream_positions(
             chain_hash=stream_state.chain_hash,
         )
         for stream, stream_state in sorted(state.streams.items())
-        if stream_state.received and is_selected(stream)
+        if stream_state.received and is_selected(stream) and stream not in contradicted
     ]
 
 

@@ -11,8 +11,8 @@ from federation.state.name_collisions import is_declined
 from federation.sync.fork_search import (
     PeerPosition,
     build_peer_position,
+    get_revoked_end,
     resolves_forks,
-    third_party_revocation,
 )
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
@@ -76,7 +76,7 @@ class DivergenceTracker:
         elif state.received(stream) and not self._is_restricted(stream):
             self._peer_resolved_positions[stream] = (
                 build_peer_position(stream, position),
-                self._revocation(stream),
+                get_revoked_end(state, stream),
             )
 
     @property
@@ -138,13 +138,10 @@ class DivergenceTracker:
         return any(
             state.received(stream) < end.last or stream in state.validity.discovered.contradicted
             for stream, (position, previous_end) in self._peer_resolved_positions.items()
-            if (end := self._revocation(stream))
+            if (end := get_revoked_end(state, stream))
             and end != previous_end
             and end.last <= position.sequence
         )
-
-    def _revocation(self, stream: StreamId) -> StreamLimit | None:
-        return third_party_revocation(self._state, stream, self._scope.peer)
 
     def _is_restricted(self, stream: StreamId) -> bool:
         return stream.lane is Lane.TELEMETRY and bool(

@@ -251,15 +251,8 @@ def resolves_forks(
     return bool(writer_domains) and is_in_child_subtree == peer_is_parent
 
 
-def third_party_revocation(
-    state: FederationState, stream: StreamId, peer: str
-) -> StreamLimit | None:
-    """Returns the position at which a third controller's stream was revoked.
-
-    Returns None if the stream is not revoked, or if this controller or the peer wrote it.
-    """
-    if stream.origin.controller in (state.controller, peer):
-        return None
+def get_revoked_end(state: FederationState, stream: StreamId) -> StreamLimit | None:
+    """Returns the position at which a stream was revoked, or None. Its chain hash alone decides between forks."""
     return state.validity.restrictions.revoked_end(stream, state.authority.is_within)
 
 
@@ -298,7 +291,7 @@ def compare(
     for position in positions:
         if (yield from has_position(state, position)):
             continue
-        if (limit := third_party_revocation(state, position.stream, peer)) is not None:
+        if (limit := get_revoked_end(state, position.stream)) is not None:
             revoked_limits[position] = limit
         else:
             diverged_positions.append(position)
@@ -356,7 +349,6 @@ def compare(
             continue
         if (
             was_dropped
-            or (is_fork and (yield from has_revoked_end(state, stream)))
             or truncations.has_adopted_from(stream, peer)
             # Adopt at most one child's fork of an upstream stream. The stream's writer resolves the rest.
             or (is_fork and not is_own and truncations.has_adopted_from_child(stream))
@@ -371,16 +363,6 @@ def compare(
     for position, limit in revoked_limits.items():
         yield from _compare_revoked(state, peer, position, limit, result)
     return result
-
-
-def has_revoked_end(state: FederationState, stream: StreamId) -> LogQuery[bool]:
-    """Returns whether the stream is revoked, and the log has all its valid events. No fork may replace them."""
-    end = state.validity.restrictions.revoked_end(stream, state.authority.is_within)
-    if end is None or state.received(stream) < end.last:
-        return False
-    return not end.chain_hash or (
-        yield from has_position(state, PeerPosition(stream, end.last, end.chain_hash))
-    )
 
 
 def _compare_revoked(

@@ -227,7 +227,7 @@ def _classify_mismatched_run(
         )
         # A controller that has lost its entire log does not even know its own domain.
         is_genuine = not own_domains or is_upstream or writer in (state.controller, peer)
-    if is_genuine and writer not in (state.controller, peer) and state.limit(stream) is not None:
+    if is_genuine and state.limit(stream) is not None:
         # Neither side may have the fork that the revocation refers to, in which case reconnecting would loop forever.
         return RunDecision(
             Receipt.QUARANTINED, run, _permanent_rejection_reason(stream, run, state) or reason

@@ -107,10 +107,13 @@ def _reappend_commit(proposal: Proposal, commit: event_pb2.Commit) -> int | None
         state.reappend_queue.events_done(commit.offset),
     )
     truncations, event_count = state.validity.truncations, 0
+    revoked_incarnation = state.validity.restrictions.revoked_incarnation(state.controller)
     for run, dropped_by in truncations.runs(commit):
         stream = stream_from_message(run.stream)
         if dropped_by != truncation_offset or stream.origin.controller != state.controller:
             continue
+        if stream.origin.incarnation <= revoked_incarnation:
+            continue  # The new key would make void events valid again.
         common_sequence = truncations.last_in_common(stream, truncation_offset)
         for sequence, encoded_event in enumerate(run.events, run.first_sequence):
             event_count += 1

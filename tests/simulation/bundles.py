@@ -116,7 +116,10 @@ class Courier:
         return self._child.domain in parent.state.authority.records
 
     def _get_inputs(self, way: _Direction) -> object:
-        logs = [(len(each.log.commits), each.log.token) for each in (way.sender, way.receiver)]
+        logs = [
+            (each.leader and each.leader.state.next_offset, each.log.token)
+            for each in (way.sender, way.receiver)
+        ]
         # The ledger's times are left out, because each import changes them, and the courier would never be idle.
         peer = way.sender.ledger.peer(way.receiver.name) or bundle_pb2.LedgerPeer()
         known = bundle_pb2.LedgerPeer(held=peer.held, rejected_versions=peer.rejected_versions)
@@ -248,7 +251,7 @@ def _import(at: Replica, bundle: Bundle) -> Generator[list[Decide], list[Any], s
             _require_success(status.value)
     if error := (yield from _repair(at, forks, sender.name)):
         return error
-    skipped = forks.skipped
+    skipped, resend_after = forks.skipped, forks.resend_after
     if gaps := checker.missing.keys() - skipped:
         ledger.record_incomplete_bundle(sender.name, 0)
         return f"events of {min(gaps)} are missing"
@@ -259,7 +262,7 @@ def _import(at: Replica, bundle: Bundle) -> Generator[list[Decide], list[Any], s
         if error := (yield from _apply(scope, accepted)):
             return error
     positions = clamp_peer_positions(manifest.held, state)
-    positions |= {stream: fork.last_sequence for stream, fork in forks.rejected.items()}
+    positions |= resend_after
     ledger.record_import(manifest, positions, 0, None, forks.rejected.values())
     if forks.contradicts_parent:
         ledger.record_incomplete_bundle(sender.name, 0)

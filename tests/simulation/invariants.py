@@ -420,13 +420,18 @@ def _check_clocks(fleet: Fleet, states: dict[str, FederationState]) -> None:
     explain from its time of receipt.
     """
     root = states[fleet.root.name]
-    # Only a session can show the root that its clock was ahead, rather than that it is behind now.
-    has_peer_clock = any(each.parent == 0 and each.is_linked for each in fleet.controllers)
+    # Only a session can show a writer that its clock was ahead, rather than that it is behind now. Other writes
+    # are limited by the time of their receipt.
+    linked = [each for each in fleet.members if each.is_linked]
+    with_peer_clock = {end.name for each in linked for end in _path(fleet, each)[:2]}
     now = ms_to_hlc(fleet.world.wall_ms + HONEST_SKEW_MS + MAX_AHEAD_MS)
     for key, siblings in root.table.items():
         lane = key.aspect.lane
         for write in siblings:
-            if root.effective_stamp(key, write) > now and has_peer_clock:
+            if (
+                root.effective_stamp(key, write) > now
+                and write.origin.controller in with_peer_clock
+            ):
                 _fail(
                     "I7",
                     f"{key} by {write.dot} counts as made {write.stamp >> 16} ms, in the future",

@@ -171,6 +171,7 @@ class BundleImporter:
         self._wanted_feeds: feeds_pb2.WantedFeeds | None = None
         #: The stream forks that the exporter (a child) must discard.
         self._rejected_forks: dict[StreamId, bundle_pb2.RejectedVersion] = {}
+        self._resend_after: dict[StreamId, int] = {}
         self._skipped_streams: set[StreamId] = set()
         self._contradicts_parent = False
         #: The returned streams whose signing key was unknown when the current pass reached them.
@@ -409,6 +410,7 @@ class BundleImporter:
                 await self._record_incomplete(peer, unresolved)
                 raise _build_run_error(RunStatus.ROLLBACK, peer, unresolved[0])
             self._contradicts_parent = fork_detector.contradicts_parent
+            self._resend_after = fork_detector.resend_after
             self._rejected_forks, self._skipped_streams = (
                 fork_detector.rejected,
                 fork_detector.skipped,
@@ -631,7 +633,7 @@ class BundleImporter:
         """Records which events the exporter and its ancestors have acknowledged."""
         state, durability = self._state, self._replica.durability
         positions = clamp_peer_positions(manifest.held, state)
-        positions |= {stream: fork.last_sequence for stream, fork in self._rejected_forks.items()}
+        positions |= self._resend_after
         own_positions = {
             stream_id: sequence
             for stream_id, sequence in positions.items()

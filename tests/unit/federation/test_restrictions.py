@@ -171,7 +171,7 @@ def test_branch_unknown_to_the_upstream_controller_has_no_effect(tree: Tree) -> 
     assert contents(observer.replayed()) == contents(observer.state)
 
 
-def test_a_relayed_fork_of_a_revoked_stream_is_quarantined(tree: Tree) -> None:
+def test_a_fork_of_a_revoked_stream_is_quarantined(tree: Tree) -> None:
     """A gap would close the link again after every reconnect, if neither side holds the valid version."""
     stream = stream_of(tree.zone)
     tree.zone.write_policy(ZONE, "v1")
@@ -188,7 +188,7 @@ def test_a_relayed_fork_of_a_revoked_stream_is_quarantined(tree: Tree) -> None:
     tree.region.expel(tree.zone.name)
 
     assert taken(tree.region, fork, tree.root.name) is Receipt.QUARANTINED
-    assert taken(tree.region, fork, tree.zone.name) is Receipt.GAP
+    assert taken(tree.region, fork, tree.zone.name) is Receipt.QUARANTINED
     assert version(tree.region.state) == "v1"
 
 

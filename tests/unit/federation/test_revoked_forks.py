@@ -126,13 +126,19 @@ def test_a_revoked_writer_keeps_its_valid_events_against_a_childs_fork() -> None
     tree.root.expel(region.name)
     region.receive_from(tree.root)
     region.go_on()
+    held = stream_positions(tree.zone.state, lambda _: True)
 
     _, above = connected(tree.zone, region)
 
-    assert above.comparison == ForkResult(peer_truncations={stream: 0})
+    assert above.comparison is None
 
     # Across an air gap, the manifest is enough.
     detector = BundleForkDetector(above.session.scope, region.identity.incarnation)
-    read_on(detector.start(stream_positions(tree.zone.state, lambda _: True), ()), region.read)
+    read_on(detector.start(held, ()), region.read)
     read_on(detector.compare(), region.read)
-    assert list(detector.rejected) == [stream]
+    assert detector.resend_after == {stream: 0}
+
+    # The session has told the zone of the revocation, so the zone fetches the valid version.
+    below, _ = connected(tree.zone, region)
+    assert below.comparison is not None
+    assert list(below.comparison.local_truncations) == [stream]

@@ -1,0 +1,154 @@
+"""Histories that random fleets have found, each reduced to the faults that matter."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from federation.events.aspects import EXISTENCE, NODE_SPEC, STREAM_SEALED
+from federation.events.identifiers import Key
+from federation.writes.proposal import Proposal
+from federation.writes.stream_revocation import decide_revocation
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import node_pb2
+from tests.simulation import invariants
+from tests.simulation.attention import PRINCIPAL, follow_attention_items, grant_key
+from tests.simulation.faults import Faults
+from tests.simulation.fleet import Controller, Fleet, leader_of
+from tests.simulation.network import DOWN, UP
+from tests.simulation.replica import Decide
+from tests.simulation.run import come_to_rest
+from tests.simulation.world import World
+
+#: Time in which connected controllers get in sync, also over slow links.
+STEP_MS = 4_000
+
+NODE = "nodes/kiosk"
+
+
+class Story:
+    """A root, a region and a zone. Every step waits until the connected controllers are in sync."""
+
+    def __init__(self, *air_gapped: int) -> None:
+        self.fleet = fleet = Fleet(World(seed=1), parents=(0, 0, 1))
+        self.root, self.region, self.zone = fleet.controllers
+        for controller in fleet.controllers:
+            controller.first_master = controller.name
+        for number in air_gapped:
+            fleet.open_air_gap(fleet.controllers[number])
+        #: The latest backup of each controller, which is initially empty.
+        self._backups = {each: fleet.backups.take(each) for each in fleet.controllers}
+        fleet.start()
+        self.wait()
+
+    def wait(self) -> None:
+        self.fleet.world.run_until(self.fleet.world.now_ms + STEP_MS)
+
+    def submit(self, at: Controller, decide: Decide) -> None:
+        errors: list[Exception | None] = []
+        leader_of(at).submit(decide, lambda _, error: errors.append(error))
+        self.wait()
+        assert errors == [None]
+
+    def rename_node(self, at: Controller, name: str) -> None:
+        spec = node_pb2.NodeSpec(display_name=name)
+        self.submit(at, lambda p: p.write(at.domain, NODE, NODE_SPEC, spec, principal=PRINCIPAL))
+
+    def list_names(self, at: Controller, domain: str) -> set[str]:
+        writes = leader_of(at).state.siblings(Key(domain, NODE, NODE_SPEC))
+        return {write.body().display_name for write in writes}
+
+    def replace(self, at: Controller, child: Controller) -> None:
+        def decide(proposal: Proposal) -> None:
+            name, domain = child.name, child.domain
+            record = decide_revocation(proposal.state, name, domain, "stolen", is_recovering=False)
+            proposal.write(
+                domain, f"controllers/{name}", STREAM_SEALED, record, principal=PRINCIPAL
+            )
+            grant_key(proposal, child, is_replacement=True)
+
+        self.submit(at, decide)
+
+    def back_up(self, *controllers: Controller) -> None:
+        self._backups |= {each: self.fleet.backups.take(each) for each in controllers}
+
+    def roll_back(self, *controllers: Controller) -> None:
+        for each in controllers:
+            self.fleet.backups.restore(each, self._backups[each])
+        self.wait()
+
+    def disconnect(self, *children: Controller) -> None:
+        for child in children:
+            self.fleet.network.block(child.number, (UP, DOWN))
+            self.fleet.network.cut(child.number, silently=False)
+
+    def reconnect(self, child: Controller) -> None:
+        self.fleet.network.clear(child.number)
+        self.wait()
+
+    def recover(self) -> None:
+        """Ends all faults, and checks all invariants."""
+        Faults(self.fleet).heal()
+        follow_attention_items(self.fleet, partial(come_to_rest, self.fleet.world, self.fleet))
+        invariants.check(self.fleet)
+
+
+def test_an_air_gapped_parent_returns_a_fork_that_its_child_has_since_dropped() -> None:
+    story = Story(1)
+    region = story.region
+    story.back_up(region)
+    story.disconnect(region)
+    story.rename_node(region, "first")
+    story.rename_node(region, "at the zone")
+    story.disconnect(story.zone)
+    story.roll_back(region)
+    story.rename_node(region, "at the root")
+    story.reconnect(region)
+    story.recover()
+
+    assert story.list_names(story.root, region.domain) == {"at the zone", "at the root"}
+
+
+def test_a_fork_of_a_revoked_stream_is_not_signed_again_with_the_new_key() -> None:
+    story = Story()
+    region, zone = story.region, story.zone
+    story.back_up(zone)
+    story.rename_node(zone, "valid")
+    story.disconnect(zone)
+    story.roll_back(zone)
+    story.replace(region, zone)
+    story.rename_node(zone, "void")
+    story.recover()
+
+    assert story.list_names(story.root, zone.domain) == {"valid"}
+
+
+def test_a_deletion_conflicts_with_an_update_that_its_writer_has_forgotten() -> None:
+    story = Story()
+    zone = story.zone
+    key = Key(zone.domain, NODE, EXISTENCE)
+    story.back_up(zone)
+    story.rename_node(zone, "forgotten")
+    story.disconnect(zone)
+    story.roll_back(zone)
+    story.submit(zone, lambda p: p.write(*key, facts_pb2.Existence(), principal=PRINCIPAL))
+    story.recover()
+
+    values = leader_of(story.root).state.siblings(key)
+    assert {write.body().exists for write in values} == {False, True}
+
+
+def test_an_empty_log_does_not_sign_in_a_generation_whose_key_it_has_lost() -> None:
+    story = Story()
+    zone = story.zone
+    story.replace(story.region, zone)
+    story.rename_node(zone, "with the new key")
+    incarnation = leader_of(zone).identity.incarnation
+    story.disconnect(zone)
+    story.roll_back(zone)
+    leader_of(zone).forgot(
+        incarnation
+    )  # The parent's handshake does this, before any event arrives.
+    story.wait()
+
+    assert leader_of(zone).proposal().signing_blocked
+    story.recover()
