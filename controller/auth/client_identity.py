@@ -399,11 +399,15 @@ class CertificateAuthenticator:
             if error.reason is not Reason.UNKNOWN_ISSUER or withdrawn_ca is None:
                 raise
             ca_status = "withdrawn" if withdrawn_ca.compromised_ms is None else "compromised"
+            advice = (
+                "run `souverix-node recover` on its host"
+                if identity.kind in (Kind.NODE, Kind.RELAY)
+                else "ask an administrator for a new certificate"
+            )
             raise CertificateRejected(
                 Reason.WITHDRAWN,
                 f"the certificate of {identity.principal} was issued by a {ca_status} CA of domain "
-                f"{identity.domain}; run `souverix-node recover` on the node, or ask an administrator "
-                "for a new user certificate",
+                f"{identity.domain}; {advice}",
             ) from error
 
     def build_chain(self, client: ClientIdentity) -> list[x509.Certificate]:

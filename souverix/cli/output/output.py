@@ -60,9 +60,30 @@ def styled(text: str, style: str = "") -> Text:
 
 
 def as_document(message: Message) -> dict[str, Any]:
-    """Converts a message to protobuf's JSON mapping."""
+    """Converts a message to protobuf's JSON mapping, with map fields sorted by key."""
     document: dict[str, Any] = MessageToDict(message)
+    _sort_map_fields(message, document)
     return document
+
+
+def _sort_map_fields(message: Message, document: dict[str, Any]) -> None:
+    """Sorts the map fields in a message's JSON form, because protobuf orders them differently in every process."""
+    if message.DESCRIPTOR.full_name.startswith("google.protobuf."):
+        return  # The JSON form of a well-known type does not mirror its fields.
+    for field, value in message.ListFields():
+        if field.message_type is None:
+            continue
+        content = document[field.json_name]
+        if field.message_type.GetOptions().map_entry:
+            document[field.json_name] = dict(sorted(content.items()))
+            for key, item in value.items():
+                if isinstance(item, Message):
+                    _sort_map_fields(item, content[str(key)])
+        elif isinstance(value, Message):
+            _sort_map_fields(value, content)
+        else:
+            for item, item_content in zip(value, content, strict=True):
+                _sort_map_fields(item, item_content)
 
 
 class Output:

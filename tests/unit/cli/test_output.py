@@ -13,9 +13,9 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from souverix.cli.exit_codes import ExitCode
 from souverix.cli.global_options import Format
 from souverix.cli.output.describe import describe
-from souverix.cli.output.output import Cell, Output, styled
+from souverix.cli.output.output import Cell, Output, as_document, styled
 from souverix.formatting import format_count
-from souverix.v1 import domain_pb2, node_pb2, reconnect_pb2
+from souverix.v1 import audit_pb2, domain_pb2, node_pb2, reconnect_pb2
 from tests.unit.cli.listed_nodes import address as address
 from tests.unit.cli.listed_nodes import node
 from tests.unit.cli.scripted import ctl
@@ -154,3 +154,13 @@ def test_unknown_enum_value_is_shown_as_a_number() -> None:
     scope = domain_pb2.DomainSpec()
     scope.MergeFromString(bytes([3 << 3, 99]))
     assert list(describe(scope)) == ["kind: 99"]
+
+
+def test_documents_list_map_fields_in_key_order() -> None:
+    keys = [f"event.{index:02}" for index in range(20)]
+    reply = audit_pb2.ListAuditEntriesResponse()
+    entry = reply.entries.add()
+    entry.time.FromSeconds(1)
+    entry.record.details.update(dict.fromkeys(reversed(keys), "voided"))
+
+    assert list(as_document(reply)["entries"][0]["record"]["details"]) == keys
