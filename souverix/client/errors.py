@@ -65,6 +65,7 @@ _NEXT_STEPS: Mapping[grpc.StatusCode | str, str] = {
         "remove `current` to use the last known policies; `souverixctl federation status` shows which "
         "controllers are unreachable"
     ),
+    "STATE_DIFF_INTERRUPTED": _RETRY_LATER,
 }
 
 

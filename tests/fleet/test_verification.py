@@ -166,6 +166,20 @@ def test_a_mismatch_is_reported_while_the_peer_is_unreachable(
     assert "is not connected" in root.ctl("federation diff-state zone").out
 
 
+def test_diff_state_says_who_can_list_the_differences(fleet: Fleet) -> None:
+    root, region = fleet.root, fleet.add_controller("region", level="regional")
+    zone, user = fleet.add_controller("zone", region), fleet.add_user("bob", "viewer", "zone")
+    create_policy(root, "global/sip")
+    with merge_bug(zone.id):
+        update_policy(root, "global/sip", "v2")
+        fleet.advance(seconds=ROUND_S)
+
+    output = zone.ctl("federation diff-state region", user=user)
+    assert "ask a user with access" in output.out
+    assert "no differing resources" not in output.err
+    assert "its parent, region-control" in root.ctl("federation diff-state zone", code=None).err
+
+
 def test_the_verification_time_advances_only_while_the_peer_is_connected(fleet: Fleet) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
     fleet.advance(seconds=2 * ROUND_S)
@@ -315,6 +329,7 @@ def test_a_mismatch_ends_with_the_childs_key(fleet: Fleet, action: str) -> None:
 
     if action == "revoked":
         root.ctl("federation revoke-controller --reason lying", zone.id)
+        assert "is revoked" in root.ctl("federation diff-state zone").out
     else:
         destroy(zone)
         zone.install("join", replacement_token(zone))

@@ -7,11 +7,12 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing
 
 from controller.auth.caller import Caller
+from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.fleet.audit.entries import write_audit
 from controller.replica.journal import RebuildRequired
-from controller.replica.replica import Replica
+from controller.replica.replica import REPLAY_READ_BYTES, Replica
 from controller.rpc.services import ServicePart
-from controller.sync.bundle.peers import resolve_peer_id
+from controller.sync.bundle.peers import reject_indirect_descendant, resolve_peer_id
 from controller.sync.link_scope import get_link_scope
 from controller.sync.links import Links
 from federation.errors import InvalidField
@@ -41,17 +42,21 @@ class VerificationMethods(ServicePart):
         self._replica.require_leader()
         config, verifier = self._replica.config, self._links.verifier
         peer_id = resolve_peer_id(config, self._state, request.peer)
+        reject_indirect_descendant(config, self._state, peer_id)
         peer = get_link_scope(config, self._state, peer_id).peer
         await verifier.load(peer)
         is_visible = self._replica.authorizer.build_visibility_predicate(caller)
         reply = controller_pb2.DiffStateResponse(verification=verifier.describe(peer, is_visible))
+        if not reply.verification.mismatch:
+            yield reply
+            return
         diff = verifier.bundle_diffs.get(peer)
         if (driver := self._links.find_active_session(peer)) is not None:
             async with aclosing(verifier.diff(driver)) as steps:
                 async for builder in steps:
                     diff, reply.compared_count = builder.result, builder.compared_count
                     yield controller_pb2.DiffStateResponse(compared_count=builder.compared_count)
-        if diff is not None and reply.verification.mismatch:
+        if diff is not None:
             visible = [entry for entry in diff.differences if is_visible(entry.domain)]
             reply.diff.differences.extend(visible)
             reply.diff.incomplete = diff.incomplete or len(visible) < len(diff.differences)
@@ -60,10 +65,10 @@ class VerificationMethods(ServicePart):
 
     async def replay_log(
         self, request: controller_pb2.ReplayLogRequest, caller: Caller
-    ) -> controller_pb2.ReplayLogResponse:
-        """Audits the request, and makes this replica rebuild its state.
+    ) -> AsyncIterator[controller_pb2.ReplayLogResponse]:
+        """Checks that the log is readable, audits the request, and makes this replica rebuild its state.
 
-        Raises `InvalidField` if the request is for another controller, and `JournalClosed` on a standby.
+        Raises `InvalidField` if the request is for another controller, `JournalClosed` on a standby, and `LogCorrupt`.
         """
         journal, identity = self._replica.journal(), self._replica.config.controller
         if request.controller != identity.id:
@@ -71,6 +76,13 @@ class VerificationMethods(ServicePart):
                 "controller",
                 f"must be {identity.id}, which received the request; to replay another controller's log, connect to it",
             )
+        # A replica that discards its state and then finds a damaged commit can never start again.
+        log, offset, end_offset = self._replica.log, 0, self._state.next_offset
+        if isinstance(log, ArchivedLog):
+            await log.prepare_verification()
+        while offset < end_offset and (commits := await log.read(offset, REPLAY_READ_BYTES)):
+            offset = commits[-1][0] + 1
+            yield controller_pb2.ReplayLogResponse(commit_count=offset)
         record = caller.audit_record(
             "souverix.v1.ControllerService/ReplayLog",
             resource=f"controllers/{identity.id}",
@@ -80,6 +92,4 @@ class VerificationMethods(ServicePart):
         # The known invalidations are part of the suspect state, so the replay must discover them again.
         rebuild = RebuildRequired(KnownInvalidations())
         asyncio.get_running_loop().call_later(REPLAY_DELAY_S, journal.close_for_rebuild, rebuild)
-        return controller_pb2.ReplayLogResponse(
-            replica=identity.replica, commit_count=self._state.next_offset
-        )
+        yield controller_pb2.ReplayLogResponse(replica=identity.replica, commit_count=offset)

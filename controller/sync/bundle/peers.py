@@ -88,6 +88,6 @@ def reject_indirect_descendant(config: ControllerConfig, state: FederationState,
     if len(hops) > 1 and tree.is_within(domain, own_domain):
         parent, child, _ = hops[-1]
         raise NotFound(
-            f"{child} exchanges bundles only with its parent, {parent}; export the bundle there",
+            f"{child} syncs only with its parent, {parent}; run this command there",
             controller=child,
         )

@@ -60,6 +60,23 @@ def test_running_controller_repairs_its_checkpoint_but_does_not_loop(fleet: Flee
         fleet.advance(seconds=10)
 
 
+def test_replay_of_a_damaged_log_is_rejected_and_the_state_is_kept(fleet: Fleet) -> None:
+    root = fleet.root
+    create_policy(root, "global/sip", "release-AAAA")
+    create_nodes(root, "n", 1)
+    fleet.advance(seconds=10)
+    root.stop()
+    log = root.data_dir / "log.sqlite"
+    log.write_bytes(log.read_bytes().replace(b"release-AAAA", b"release-AAAC"))
+    root.start()
+
+    assert "CORRUPT_LOG" in root.ctl("federation replay-log", root.id, code=None).err
+    fleet.advance(seconds=10)
+
+    assert policies(root, "global") == {"sip": "release-AAAA"}
+    assert "found 2 integrity errors" in root.ctl("audit verify", code=8).err
+
+
 def test_commit_lost_from_the_wal_is_reported_before_the_witness_has_seen_it(fleet: Fleet) -> None:
     root = fleet.root
     wal = root.data_dir / "log.sqlite-wal"

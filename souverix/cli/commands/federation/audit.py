@@ -338,7 +338,7 @@ def verify(
     )
     if corrupt_count:
         raise IntegrityError(
-            f"{corrupt_count} of {format_count(summary.streams, 'stream')} failed verification",
+            f"verification found {format_count(corrupt_count, 'integrity error')}",
             "preserve this log as evidence and compare it with the same streams on the parent controller",
         )
     _check_gaps(

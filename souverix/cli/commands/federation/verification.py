@@ -55,6 +55,9 @@ def diff_state(session: Session, peer: str, wait_timeout: Duration) -> None:
 
 def _show_diff(session: Session, peer: str, reply: controller_pb2.DiffStateResponse) -> None:
     output, verification = session.output, reply.verification
+    if not reply.HasField("verification"):
+        output.line(f"the state of {peer} is not compared, because the controller is revoked")
+        return
     if not verification.mismatch:
         if verification.HasField("verify_time"):
             output.line(f"the state of {peer} matched {age(verification, 'verify_time')} ago")
@@ -63,6 +66,9 @@ def _show_diff(session: Session, peer: str, reply: controller_pb2.DiffStateRespo
         return
     domains = ", ".join(verification.mismatched_domains) or "domains that you may not read"
     output.line(styled(f"the state of {peer} differs in {domains}", "red"))
+    if not verification.mismatched_domains:
+        output.line("ask a user with access to the upstream domains to run this command")
+        return
     if not reply.HasField("diff"):
         output.line(
             f"{peer} is not connected, and has not listed its resources. Wait for it to connect, or send "
@@ -81,14 +87,22 @@ def replay_log(session: Session, controller: str) -> None:
     """Discard the leader's derived state, and rebuild it from the controller's own event log.
 
     Use this command after a state mismatch. It changes no event, and copies nothing from a peer. The replica serves no
-    requests until the replay has finished. A standby takes over in the meantime, if there is one.
+    requests until the replay has finished. A standby takes over in the meantime, if there is one. If the log is
+    damaged, the command fails, and the replica keeps its state.
 
     CONTROLLER must be the ID of the controller that you are connected to.
 
     \b
     souverixctl federation replay-log zone-a1-control
     """
-    reply = session.connection.call(controller_pb2.ReplayLogRequest(controller=controller))
+    request = controller_pb2.ReplayLogRequest(controller=controller)
+    reply = controller_pb2.ReplayLogResponse()
+    with session.output.progress() as progress:
+        task = progress.add_task("checking the log", total=None)
+        for reply in session.connection.stream(request):
+            progress.update(
+                task, description=f"checked {format_count(reply.commit_count, 'commit')}"
+            )
     message = f"replica {reply.replica} is replaying {format_count(reply.commit_count, 'commit')}"
     present(
         session, reply, lambda: session.output.line(message, "next: souverixctl get controllers")
