@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from federation.events.aspects import DOMAIN_MOVE, MOVE_REPLY
-from federation.events.codec import Write
+from federation.events.codec import Write, dot_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
+from federation.events.incarnations import FIRST_INCARNATION
 from federation.rules.keys import index_stream_ends
 from federation.state.name_collisions import has_domain_in_scope
 from federation.state.state import FederationState
@@ -15,17 +16,30 @@ from souverix.internal.v1.moves_pb2 import DomainMove, MoveReply
 from souverix.v1.move_pb2 import (
     MOVE_PHASE_CANCELLED,
     MOVE_PHASE_COPIED,
+    MOVE_PHASE_COPYING,
     MOVE_PHASE_DONE,
-    MOVE_PHASE_UNSPECIFIED,
-    MovePhase,
+    MOVE_PHASE_OFFERED,
+    MOVE_PHASE_ORDERED,
 )
 
 COLLECTION = "moves"
 
-_PHASES = frozenset(MovePhase.values()) - {MOVE_PHASE_UNSPECIFIED}
+#: All phases, by ascending precedence. DONE outranks CANCELLED, because the source's retirement cannot be undone.
+_PHASES = (
+    MOVE_PHASE_ORDERED,
+    MOVE_PHASE_OFFERED,
+    MOVE_PHASE_COPYING,
+    MOVE_PHASE_COPIED,
+    MOVE_PHASE_CANCELLED,
+    MOVE_PHASE_DONE,
+)
 
 #: The phases in which everything that the source's controller wrote has been copied to the successor.
 COPIED_PHASES = (MOVE_PHASE_COPIED, MOVE_PHASE_DONE)
+
+#: Maximum number of stream cutoffs recorded per step. A writer normally has a few streams per incarnation, but a
+#: malicious one could invent enough to push the move record over the event size limit.
+MAX_ENDED_STREAMS = 256
 
 #: Reasons why a controller pauses writes during a move.
 MOVING_AWAY = "MOVING_AWAY"
@@ -43,8 +57,32 @@ def reply_key(domain: str, move: DomainMove) -> Key[MoveReply]:
     return Key(domain, f"{COLLECTION}/{move.successor}", MOVE_REPLY)
 
 
-def moves_in_domain(state: FederationState, domain: str) -> Iterator[DomainMove]:
-    """Yields the valid moves recorded in a domain.
+def get_progress(move: DomainMove) -> tuple[int, int]:
+    """Returns a sort key for the records of one move, which can disagree after a restore or revocation."""
+    return _PHASES.index(move.phase), -len(move.open_writers)
+
+
+def _select_furthest(records: Iterable[DomainMove]) -> list[DomainMove]:
+    """Returns each move's most advanced record, oldest move first. The successor's record wins a tie."""
+    ordered = sorted(
+        records,
+        key=lambda record: (
+            record.order_id,
+            get_progress(record),
+            record.domain == record.successor,
+            record.domain == record.source,
+        ),
+    )
+    return list({(move.coordinator, move.order_id): move for move in ordered}.values())
+
+
+def moves_in_domain(state: FederationState, domain: str) -> list[DomainMove]:
+    """Returns the valid moves recorded in a domain."""
+    return _select_furthest(iter_move_records(state, domain))
+
+
+def iter_move_records(state: FederationState, domain: str) -> Iterator[DomainMove]:
+    """Yields the valid move records in a domain, including concurrent records of the same move.
 
     A move is valid only if its coordinator wrote it, and every known domain that it involves is in the coordinator's
     subtree.
@@ -72,17 +110,9 @@ def moves_in_domain(state: FederationState, domain: str) -> Iterator[DomainMove]
 
 
 def get_known_moves(state: FederationState) -> list[DomainMove]:
-    """Returns all known domain moves, oldest first. For each move, the record in the new domain takes precedence."""
+    """Returns all known domain moves, oldest first."""
     domains = state.table.domains_of_kind.get(COLLECTION, ())
-    moves = [move for domain in domains for move in moves_in_domain(state, domain)]
-    moves.sort(
-        key=lambda record: (
-            record.order_id,
-            record.domain == record.successor,
-            record.domain == record.source,
-        )
-    )
-    return list({(move.coordinator, move.order_id): move for move in moves}.values())
+    return _select_furthest(move for domain in domains for move in iter_move_records(state, domain))
 
 
 def is_trusted_move(state: FederationState, move: DomainMove) -> bool:
@@ -151,10 +181,13 @@ def is_before_cutoff(move: DomainMove | None, write: Write) -> bool:
 def read_reply(state: FederationState, move: DomainMove, domain: str) -> MoveReply:
     """Returns the reply to a move from the controller of `domain`, or an empty message if it has not replied."""
     controller = next(iter(state.authority.controllers_on_path(domain)), "")
-    for write in state.siblings(reply_key(domain, move)):
-        if write.origin.controller == controller and write.body().order_id == move.order_id:
-            return write.body()
-    return MoveReply()
+    replies = (
+        write.body()
+        for write in state.siblings(reply_key(domain, move))
+        if write.origin.controller == controller and write.body().order_id == move.order_id
+    )
+    # A restored controller may have replied twice.
+    return min(replies, key=lambda reply: reply.HasField("problem"), default=MoveReply())
 
 
 def find_outgoing_move(state: FederationState, domain: str) -> DomainMove | None:
@@ -164,6 +197,53 @@ def find_outgoing_move(state: FederationState, domain: str) -> DomainMove | None
         if is_outgoing and read_reply(state, move, domain).HasField("closed"):
             return move
     return None
+
+
+def find_due_switch(state: FederationState, domain: str) -> DomainMove | None:
+    """Returns the move for which the domain's controller must now leave its log and become the successor, or None."""
+    move = find_outgoing_move(state, domain)
+    is_due = move and move.phase in COPIED_PHASES and is_source_acknowledged(state, move)
+    return move if is_due else None
+
+
+def is_source_acknowledged(state: FederationState, move: DomainMove) -> bool:
+    """Returns whether `move.source_ends` covers the events of the source's controller.
+
+    A restored source accepts writes until it recovers its `closed` reply, so that reply may not be its last event.
+    """
+    ends = list_source_ends(state, move, state.authority.controllers_on_path(move.source)[:1])
+    return all(move.source_ends.get(name, 0) >= sequence for name, sequence in ends.items())
+
+
+def list_source_ends(
+    state: FederationState, move: DomainMove, writers: Collection[str]
+) -> dict[str, int]:
+    """Returns the last applied sequence number of each of the writers' streams in the source, by `stream_name`."""
+    streams = sorted(
+        stream
+        for stream in state.stream_directory.list_streams([move.source])
+        if stream.origin.controller in writers and stream.lane is not Lane.AUDIT
+    )
+    return {
+        stream_name(stream.origin, stream.lane): state.streams[stream].applied
+        for stream in streams[-MAX_ENDED_STREAMS:]
+    }
+
+
+def is_copy_lost(state: FederationState, source: str, write: Write, new_key: Key) -> bool:
+    """Returns whether a successor domain provably lacks the copy of a current value in the domain `source`.
+
+    Log positions normally show what has been copied, but not after a restore, revocation or fork. If the key has been
+    written in the successor itself, a copy is not needed, because that write outranks it.
+    """
+    if not state.siblings(Key(new_key.domain, f"{COLLECTION}/{new_key.domain}", DOMAIN_MOVE)):
+        return False
+    originals = (sibling.event().moved_from for sibling in state.siblings(new_key))
+    dot = dot_to_message(write.dot)
+    return all(original.domain == source and original.dot != dot for original in originals) and (
+        bool(state.validity.truncations)
+        or any(stream.origin.incarnation != FIRST_INCARNATION for stream in state.own_streams())
+    )
 
 
 def pause_reason(state: FederationState, domain: str) -> str:

@@ -32,7 +32,7 @@ from federation.events.causality import join
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Key
-from federation.state.moves import is_before_cutoff, reply_key, stream_name
+from federation.state.moves import is_before_cutoff, is_copy_lost, reply_key, stream_name
 from federation.state.state import FederationState
 from federation.writes.domains import effective_conflict_strategy
 from federation.writes.node_chains import ValueReader
@@ -40,6 +40,7 @@ from federation.writes.placement import copy_write, is_outranked, move_node, tra
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import aspect_pb2
 from souverix.internal.v1.assignment_pb2 import NodeAssignment
+from souverix.internal.v1.facts_pb2 import Placement
 from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.v1 import domain_pb2, graph_pb2, move_pb2
 
@@ -82,15 +83,38 @@ MAX_NODE_BATCH_BYTES: Final = 128 * 1024
 
 
 def find_nodes_to_move(reader: ValueReader, move: DomainMove, subjects: Iterable[str]) -> list[str]:
-    """Returns the nodes that are still in the source domain. Deleted nodes are included to keep their IDs reserved."""
-    placements = (
-        (subject, reader.winner(Key(move.source, subject, PLACEMENT))) for subject in subjects
+    """Returns the nodes that must move to the successor or, if the move is cancelled, return to the source.
+
+    Deleted nodes are included to keep their IDs reserved.
+    """
+    return [subject for subject in subjects if _must_move(reader, move, subject)]
+
+
+def _must_move(reader: ValueReader, move: DomainMove, subject: str) -> bool:
+    write = reader.winner(Key(move.source, subject, PLACEMENT))
+    if write is None:
+        return False
+    domain = write.body().domain
+    if move.phase == move_pb2.MOVE_PHASE_CANCELLED:
+        return domain == move.successor
+    is_arrival_lost = domain == move.successor and not reader.winner(
+        Key(domain, subject, PLACEMENT)
     )
-    return [
-        subject
-        for subject, write in placements
-        if write and write.body().domain == move.source and is_before_cutoff(move, write)
-    ]
+    return (domain == move.source or is_arrival_lost) and is_before_cutoff(move, write)
+
+
+def _return_node(proposal: Proposal, move: DomainMove, subject: str) -> None:
+    """Places a node in the source again, which still has all its values."""
+    key = Key(move.source, subject, PLACEMENT)
+    departure = key.require(proposal)
+    placement = Placement(
+        domain=move.source,
+        epoch=departure.epoch + 1,
+        chain_id=departure.chain_id,
+        reason=f"the move of {move.source} was cancelled",
+    )
+    placement.time.FromMilliseconds(proposal.wall_ms)
+    proposal.write(*key, placement, principal=move.principal)
 
 
 def move_nodes(
@@ -110,8 +134,16 @@ def move_nodes(
     for index, subject in enumerate(subjects):
         if index and proposal.size > MAX_NODE_BATCH_BYTES:
             return subjects[index:]
-        if find_nodes_to_move(proposal, move, [subject]):
-            source, target = move.source, move.successor
+        if not _must_move(proposal, move, subject):
+            continue
+        source, target = move.source, move.successor
+        arrival = PLACEMENT.read(proposal, target, subject)
+        if move.phase == move_pb2.MOVE_PHASE_CANCELLED:
+            _return_node(proposal, move, subject)
+        elif arrival is not None and arrival.moved_from_domain == source:
+            # Only the departure was lost. Copying the node again would overwrite the successor's later writes.
+            proposal.write(source, subject, PLACEMENT, arrival, principal=move.principal)
+        else:
             move_node(
                 proposal,
                 subject,
@@ -136,7 +168,11 @@ def declarations_to_copy(state: FederationState, move: DomainMove) -> list[tuple
         if aspect in COPIED_ASPECTS
         and (key := Key(move.source, subject, aspect)) != source_existence
         for write in siblings
-        if write.sequence > move.copied.get(_stream_key(write), 0) and is_before_cutoff(move, write)
+        if is_before_cutoff(move, write)
+        and (
+            write.sequence > move.copied.get(_stream_key(write), 0)
+            or is_copy_lost(state, move.source, write, _get_successor_key(move, key))
+        )
     ]
     return sorted(uncopied_writes, key=lambda entry: (_stream_key(entry[1]), entry[1].sequence))
 
@@ -150,9 +186,7 @@ def copy_declarations(proposal: Proposal, move: DomainMove) -> int:
     for key, write in declarations_to_copy(state, move):
         if count and proposal.is_full:
             break
-        is_domain_record = key.subject == f"domains/{move.source}"
-        subject = f"domains/{move.successor}" if is_domain_record else key.subject
-        new_key = Key(move.successor, subject, key.aspect)
+        new_key = _get_successor_key(move, key)
         context = translate_context(proposal, key, write, new_key)
         if key.aspect == DOMAIN_SPEC:
             # The successor's initial spec is only a placeholder, so every copy supersedes it.
@@ -174,7 +208,7 @@ def copy_declarations(proposal: Proposal, move: DomainMove) -> int:
             demoted=is_demoted,
             body=rewrite_for_successor(write.body(), move),
         )
-        move.copied[_stream_key(write)] = write.sequence
+        move.copied[_stream_key(write)] = max(write.sequence, move.copied[_stream_key(write)])
         count += 1
     return count
 
@@ -192,6 +226,12 @@ def rewrite_for_successor(value: M, move: DomainMove) -> M:
             if getattr(copy, field) == move.source:
                 setattr(copy, field, move.successor)
     return copy
+
+
+def _get_successor_key(move: DomainMove, key: Key) -> Key:
+    is_domain_record = key.subject == f"domains/{move.source}"
+    subject = f"domains/{move.successor}" if is_domain_record else key.subject
+    return Key(move.successor, subject, key.aspect)
 
 
 def _stream_key(write: Write) -> str:

@@ -8,6 +8,10 @@ any replica can resume an interrupted move.
 The source's former ancestors may keep writing to it until they learn that it is retired. Each remains an *open writer*
 until it has reported where its streams end. The coordinator copies nothing past that cutoff, so former ancestors have
 no control over the successor.
+
+A step writes to several streams, and a restore or revocation can remove the end of each. The most advanced surviving
+record then determines the phase, and the coordinator writes again whatever that phase implies. A move that still cannot
+finish is cancelled, if necessary by retiring its successor, and its nodes return to the source.
 """
 
 from __future__ import annotations
@@ -19,16 +23,21 @@ from typing import Final
 
 from federation.errors import WrongState
 from federation.events.aspects import DOMAIN_SPEC
+from federation.events.chain import compute_key_id
 from federation.events.identifiers import Lane, StreamId, get_controller_id_for_domain
 from federation.events.merge import context_after
 from federation.rules.keys import index_stream_ends
 from federation.state.moves import (
+    COPIED_PHASES,
     get_known_moves,
+    get_progress,
     has_applied,
+    is_source_acknowledged,
+    iter_move_records,
+    list_source_ends,
     move_key,
     read_reply,
     reply_key,
-    stream_name,
 )
 from federation.state.name_collisions import find_domains_with_collision
 from federation.state.retirement import find_retirement
@@ -66,9 +75,10 @@ class MoveTrigger(enum.Enum):
     ALL_COPIED = "all nodes and declarations have been copied"
     SUCCESSOR_READY = "the successor's controller has received all copied data"
     CANCEL = "an operator cancels the move"
+    SUCCESSOR_GONE = "the successor is retired, or it is lost and an operator cancels the move"
 
 
-#: The allowed transitions. A move cannot be cancelled once the successor exists.
+#: The allowed transitions. A move cannot be cancelled while the successor exists.
 TRANSITIONS: Final[Transitions[MovePhase, MoveTrigger]] = {
     (MovePhase.ORDERED, MoveTrigger.OFFER_RECEIVED): Transition(
         MovePhase.OFFERED, "the new parent's offer is forwarded to the source domain"
@@ -88,6 +98,12 @@ TRANSITIONS: Final[Transitions[MovePhase, MoveTrigger]] = {
     (MovePhase.OFFERED, MoveTrigger.CANCEL): Transition(
         MovePhase.CANCELLED, "the source domain resumes accepting writes"
     ),
+    (MovePhase.COPYING, MoveTrigger.SUCCESSOR_GONE): Transition(
+        MovePhase.CANCELLED, "the nodes return to the source domain"
+    ),
+    (MovePhase.COPIED, MoveTrigger.SUCCESSOR_GONE): Transition(
+        MovePhase.CANCELLED, "the nodes return, and a controller that has switched must be rebuilt"
+    ),
 }
 
 #: The non-terminal phases.
@@ -95,10 +111,6 @@ OPEN_PHASES: Final = frozenset(phase for phase, _ in TRANSITIONS)
 
 #: The phases in which the successor exists. Writes from before the cutoff are copied even after the move is done.
 COPYING_PHASES: Final = frozenset({MovePhase.COPYING, MovePhase.COPIED, MovePhase.DONE})
-
-#: Maximum number of stream cutoffs recorded per step. A writer normally has a few streams per incarnation, but a
-#: malicious one could invent enough to push the move record over the event size limit.
-MAX_ENDED_STREAMS: Final = 256
 
 #: The savepoint of an empty proposal.
 PROPOSAL_START: Final = Savepoint(0, 0, 0, 0, closed=False)
@@ -147,18 +159,63 @@ def next_trigger(state: FederationState, move: DomainMove) -> MoveTrigger | None
     match move.phase:
         case MovePhase.ORDERED if read_reply(state, move, move.parent).HasField("offer"):
             return MoveTrigger.OFFER_RECEIVED
-        case MovePhase.OFFERED if is_source_drained(state, move) and can_create_successor(
+        case MovePhase.OFFERED if move.source in state.authority.records and _is_ready_to_declare(
             state, move
         ):
             return MoveTrigger.SOURCE_CLOSED
+        case MovePhase.COPYING | MovePhase.COPIED if move.successor in state.authority.retired:
+            return MoveTrigger.SUCCESSOR_GONE
+        case _ if not is_copying(state, move) or has_revoked_key(state, move):
+            return None
         case MovePhase.COPYING if not declarations_to_copy(state, move):
             return MoveTrigger.ALL_COPIED
         case MovePhase.COPIED if read_reply(state, move, move.successor).HasField("serves"):
             return MoveTrigger.SUCCESSOR_READY
-        case MovePhase.COPIED if move.successor in state.authority.retired:
-            # The successor can never reply, and the source can never write again.
-            return MoveTrigger.SUCCESSOR_READY
     return None
+
+
+def is_copying(state: FederationState, move: DomainMove) -> bool:
+    """Returns whether the source's values must be copied to the successor."""
+    tree, phase = state.authority, MovePhase(move.phase)
+    return (
+        phase in COPYING_PHASES
+        and all(map(tree.get_path, (move.source, move.successor)))
+        and (phase is MovePhase.DONE or move.successor in tree.records)
+    )
+
+
+def is_moving_nodes(state: FederationState, move: DomainMove) -> bool:
+    """Returns whether the coordinator must call `move_nodes` for the result of `find_nodes_to_move`."""
+    if MovePhase(move.phase) is MovePhase.CANCELLED:
+        records = state.authority.records
+        return move.source in records and move.successor not in records
+    return is_copying(state, move)
+
+
+def has_revoked_key(state: FederationState, move: DomainMove) -> bool:
+    """Returns whether the successor has, or would inherit, a signing key that is revoked in the source."""
+    tree = state.authority
+    if tree.get_path(move.successor):
+        keys = [key for _, key in state.keys.unrevoked_keys(move.successor, tree)]
+    else:
+        keys = [read_reply(state, move, move.source).closed.public_key]
+    return any(
+        state.keys.has_key(controller, key_id)
+        and state.keys.is_revoked(controller, move.source, key_id, tree)
+        for controller in tree.controllers_on_path(move.source)[:1]
+        for key_id in map(compute_key_id, keys)
+    )
+
+
+def _is_ready_to_declare(state: FederationState, move: DomainMove) -> bool:
+    tree = state.authority
+    return (
+        is_id_available(state, move.successor)
+        and move.parent in tree.records
+        and all(map(tree.get_path, (move.source, move.parent)))
+        and is_source_drained(state, move)
+        and not has_revoked_key(state, move)
+    )
 
 
 def is_source_drained(state: FederationState, move: DomainMove) -> bool:
@@ -186,6 +243,12 @@ def can_create_successor(state: FederationState, move: DomainMove) -> bool:
 
 def advance(proposal: Proposal, move: DomainMove, trigger: MoveTrigger) -> None:
     """Writes the next step of a move, updating `move` in place. Raises `WrongState` if the transition is invalid."""
+    is_successor_gone = (
+        MovePhase(move.phase) in COPYING_PHASES
+        and move.successor not in proposal.state.authority.records
+    )
+    if trigger is MoveTrigger.CANCEL and is_successor_gone:
+        trigger = MoveTrigger.SUCCESSOR_GONE
     transition = TRANSITIONS.get((MovePhase(move.phase), trigger))
     if transition is None:
         raise WrongState(
@@ -193,30 +256,119 @@ def advance(proposal: Proposal, move: DomainMove, trigger: MoveTrigger) -> None:
             f"only before its successor domain {move.successor} is created",
             domain=move.source,
         )
-    state, other_domains = proposal.state, [move.successor]
+    state = proposal.state
     match trigger:
         case MoveTrigger.OFFER_RECEIVED:
             move.offer.CopyFrom(read_reply(state, move, move.parent).offer)
-            other_domains = []
         case MoveTrigger.SOURCE_CLOSED:
             _declare_successor(proposal, move)
         case MoveTrigger.ALL_COPIED:
-            move.ends.extend(_local_stream_ends(proposal, move.successor))
+            _record_ends(proposal, move)
         case MoveTrigger.SUCCESSOR_READY:
             _classify_writers(proposal, move)
-        case MoveTrigger.CANCEL:
-            other_domains = [move.parent]
     move.phase = transition.to  # type: ignore[assignment]
-    _write_move(proposal, move, move.source, *other_domains)
-    if trigger is MoveTrigger.SUCCESSOR_READY:
-        _retire_source(proposal, move)
+    if trigger is MoveTrigger.SOURCE_CLOSED:
+        _write_move(proposal, move, move.source, move.successor)
+    else:
+        _publish(proposal, move)
+
+
+def _record_ends(proposal: Proposal, move: DomainMove) -> None:
+    """Records in `move` what the successor must receive, and what has been received from the source."""
+    move.ClearField("ends")
+    move.ends.extend(_local_stream_ends(proposal, move.successor))
+    if MovePhase(move.phase) is not MovePhase.DONE:
+        writers = proposal.state.authority.controllers_on_path(move.source)[:1]
+        move.source_ends.update(list_source_ends(proposal.state, move, writers))
+
+
+def _publish(proposal: Proposal, move: DomainMove) -> None:
+    """Writes the move record wherever it is needed, and retires the domain that an ended move leaves behind."""
+    _write_move(proposal, move, *_list_record_domains(proposal.state, move))
+    if retirement := _find_due_retirement(proposal.state, move):
+        retirement.principal = move.principal
+        retirement.time.FromMilliseconds(proposal.wall_ms)
+        retire_domain(partial(proposal.write, principal=move.principal), proposal.state, retirement)
+
+
+def _list_record_domains(state: FederationState, move: DomainMove) -> list[str]:
+    """Returns the known domains whose controllers must learn the move's current phase."""
+    phase, tree = MovePhase(move.phase), state.authority
+    domains = [move.source]
+    if phase in COPYING_PHASES:
+        domains.append(move.successor)
+    elif phase is not MovePhase.OFFERED:
+        domains.append(move.parent)
+    return [
+        domain
+        for domain in domains
+        if tree.get_path(domain) and tree.controllers_on_path(domain)[0] != state.controller
+    ]
+
+
+def _list_records(state: FederationState, move: DomainMove, domain: str) -> list[DomainMove]:
+    return [
+        record
+        for record in iter_move_records(state, domain)
+        if (record.coordinator, record.order_id) == (move.coordinator, move.order_id)
+    ]
+
+
+def _find_due_retirement(
+    state: FederationState, move: DomainMove
+) -> authority_pb2.Retirement | None:
+    phase, active = MovePhase(move.phase), state.authority.records
+    if phase is MovePhase.DONE and move.source in active:
+        reason = move.reason or f"moved under {move.parent}"
+        return authority_pb2.Retirement(domain=move.source, reason=reason, successor=move.successor)
+    if (
+        phase is MovePhase.CANCELLED
+        and move.successor in active
+        and _list_records(state, move, move.successor)
+    ):
+        # The move was cancelled while a restore had lost the successor.
+        return authority_pb2.Retirement(domain=move.successor, reason="the move was cancelled")
+    return None
+
+
+def _must_declare_again(state: FederationState, move: DomainMove) -> bool:
+    return MovePhase(move.phase) in COPYING_PHASES and _is_ready_to_declare(state, move)
+
+
+def _has_outdated_ends(state: FederationState, move: DomainMove) -> bool:
+    """Returns whether a record makes the successor wait for lost events, or the source for an acknowledgement."""
+    if move.phase not in COPIED_PHASES or not is_copying(state, move):
+        return False
+    return not all(
+        has_applied(state, index_stream_ends(move.coordinator, record.ends))
+        and (MovePhase(move.phase) is MovePhase.DONE or is_source_acknowledged(state, record))
+        for domain in (move.source, move.successor)
+        for record in _list_records(state, move, domain)
+    )
+
+
+def _must_publish_again(state: FederationState, move: DomainMove) -> bool:
+    """Returns whether a record that the move's phase implies is missing or outdated."""
+    if _find_due_retirement(state, move) or _has_outdated_ends(state, move):
+        return True
+    is_recorded = all(
+        get_progress(move) in map(get_progress, _list_records(state, move, domain))
+        for domain in _list_record_domains(state, move)
+    )
+    # A retry with the same successor ID replaces the records of the earlier attempt.
+    return not is_recorded and not any(
+        other.successor == move.successor and other.order_id > move.order_id
+        for other in coordinated_moves(state)
+    )
 
 
 def has_pending_work(state: FederationState, move: DomainMove) -> bool:
     """Returns whether `coordinate` has anything to write for this move."""
     return bool(
         next_trigger(state, move)
-        or (MovePhase(move.phase) in COPYING_PHASES and declarations_to_copy(state, move))
+        or (is_copying(state, move) and declarations_to_copy(state, move))
+        or _must_declare_again(state, move)
+        or _must_publish_again(state, move)
         or finished_writers(state, move)
     )
 
@@ -246,8 +398,8 @@ def _is_writer_finished(state: FederationState, move: DomainMove, writer: str) -
 def close_writers(proposal: Proposal, move: DomainMove, writers: Collection[str]) -> None:
     """Records the final stream positions of `writers` in `move`, so that their later writes are not copied."""
     move.open_writers[:] = [writer for writer in move.open_writers if writer not in writers]
-    _record_cutoffs(proposal.state, move, writers)
-    _write_move(proposal, move, move.source, move.successor)
+    move.source_ends.update(list_source_ends(proposal.state, move, writers))
+    _publish(proposal, move)
 
 
 def _classify_writers(proposal: Proposal, move: DomainMove) -> None:
@@ -260,30 +412,21 @@ def _classify_writers(proposal: Proposal, move: DomainMove) -> None:
     move.open_writers[:] = [writer for writer in old_ancestors if writer not in new_ancestors]
     move.lasting_writers[:] = [writer for writer in old_ancestors if writer in new_ancestors]
     writers = {stream.origin.controller for stream in state.streams if stream.domain == move.source}
-    _record_cutoffs(state, move, writers.difference(old_ancestors))
-
-
-def _record_cutoffs(state: FederationState, move: DomainMove, writers: Collection[str]) -> None:
-    """Records in `move` the last sequence number to copy from each of the writers' streams."""
-    streams = [
-        stream_id
-        for stream_id in state.streams
-        if stream_id.domain == move.source
-        and stream_id.origin.controller in writers
-        and stream_id.lane is not Lane.AUDIT
-    ]
-    for stream in sorted(streams)[-MAX_ENDED_STREAMS:]:
-        move.source_ends[stream_name(stream.origin, stream.lane)] = state.streams[stream].applied
+    move.source_ends.update(list_source_ends(state, move, writers.difference(old_ancestors)))
 
 
 def coordinate(proposal: Proposal, move: DomainMove) -> DomainMove | None:
     """Performs the next step of a domain move. Call this only after all nodes have been moved.
 
     Copies any remaining resources first. Otherwise, advances the phase or records which former ancestors have finished
-    writing. Returns the updated move, or None if the step only copied resources or there was nothing to do.
+    writing. Returns the updated move, or None if neither its phase nor its open writers changed.
     """
     move = reload_move(proposal.state, move)
-    if MovePhase(move.phase) in COPYING_PHASES and copy_declarations(proposal, move):
+    if _must_declare_again(proposal.state, move):
+        _declare_successor(proposal, move)
+        move.ClearField("copied")
+        _write_move(proposal, move, move.successor)
+    elif is_copying(proposal.state, move) and copy_declarations(proposal, move):
         _write_move(proposal, move, move.successor)
     elif trigger := next_trigger(proposal.state, move):
         advance(proposal, move, trigger)
@@ -291,6 +434,10 @@ def coordinate(proposal: Proposal, move: DomainMove) -> DomainMove | None:
     elif writers := finished_writers(proposal.state, move):
         close_writers(proposal, move, writers)
         return move
+    elif _must_publish_again(proposal.state, move):
+        if _has_outdated_ends(proposal.state, move):
+            _record_ends(proposal, move)
+        _publish(proposal, move)
     return None
 
 
@@ -370,7 +517,7 @@ def _declare_successor(proposal: Proposal, move: DomainMove) -> None:
     """Creates the domain that replaces the moved domain under its new parent."""
     authority_table = proposal.state.authority
     source, controller = (
-        authority_table.records[move.source],
+        authority_table.records.get(move.source) or authority_table.retired[move.source],
         get_controller_id_for_domain(move.successor),
     )
     master_of_record = source.master_of_record
@@ -395,14 +542,3 @@ def _declare_successor(proposal: Proposal, move: DomainMove) -> None:
     declare_child(
         write, declaration, ca_certificates, authority_table.get_term(move.parent), proposal.wall_ms
     )
-
-
-def _retire_source(proposal: Proposal, move: DomainMove) -> None:
-    retirement = authority_pb2.Retirement(
-        domain=move.source,
-        reason=move.reason or f"moved under {move.parent}",
-        principal=move.principal,
-        successor=move.successor,
-    )
-    retirement.time.FromMilliseconds(proposal.wall_ms)
-    retire_domain(partial(proposal.write, principal=move.principal), proposal.state, retirement)

@@ -35,7 +35,7 @@ from federation.events.codec import Write, dot_to_message
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.events.merge import Siblings, context_after
 from federation.rules.authority import AuthorityTable
-from federation.state.moves import find_completed_move, is_before_cutoff
+from federation.state.moves import find_completed_move, is_before_cutoff, is_copy_lost
 from federation.state.state import FederationState
 from federation.writes.node_chains import find_placement_chains, placement_chain_id
 from federation.writes.proposal import Proposal
@@ -212,6 +212,10 @@ def find_late_writes(
     uncopied_writes = []
     for domain, placement in former_placements(state, controller, subject):
         move_offset = _commit_offset(state, domain, Lane.CONTROL, placement)
+        new_domain = placement.body().domain
+        if state.authority.get_path(new_domain) is None:
+            continue  # A restore or revocation has removed the new domain.
+        has_arrived = bool(state.siblings(Key(new_domain, subject, PLACEMENT)))
         for aspect in MOVED_ASPECTS:
             key = Key(domain, subject, aspect)
             for sibling in state.siblings(key):
@@ -221,7 +225,11 @@ def find_late_writes(
                 is_late = write_offset > move_offset or (
                     write_offset == move_offset and not is_local
                 )
-                if is_late and is_before_cutoff(find_completed_move(state, domain), sibling):
+                is_due = is_late or (
+                    has_arrived
+                    and is_copy_lost(state, domain, sibling, key._replace(domain=new_domain))
+                )
+                if is_due and is_before_cutoff(find_completed_move(state, domain), sibling):
                     uncopied_writes.append((key, sibling))
     return uncopied_writes
 

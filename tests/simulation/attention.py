@@ -7,23 +7,27 @@ from functools import partial
 
 from controller.features.attention.checks.controllers import check_recovery_mode, check_revocation
 from controller.features.attention.probes.grants import INACTIVE_KEY_REASONS
-from controller.features.attention.probes.moves import check_progress
+from controller.features.attention.probes.moves import check_open_writers, check_progress
 from controller.features.attention.probes.streams import check_streams
 from controller.features.attention.state_check import CheckContext, DomainCheck
 from controller.features.peers.unapplied_batches import find_unapplied_batches
 from controller.fleet import recovery
 from controller.fleet.attention.rules import AttentionLimits
-from federation.events.aspects import KEY_GRANT, RUN_DECISION
+from federation.events.aspects import KEY_GRANT, RUN_DECISION, STREAM_SEALED
 from federation.events.codec import stream_from_message
 from federation.writes.domains import retire_domain
-from federation.writes.moves import MoveTrigger, advance, coordinated_moves
+from federation.writes.moves import MoveTrigger, advance, close_writers, coordinated_moves
 from federation.writes.proposal import Proposal
-from federation.writes.stream_revocation import build_key_grant
+from federation.writes.stream_revocation import build_key_grant, decide_revocation
 from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, controller_pb2
+from tests.simulation.backups import Backup
+from tests.simulation.bundles import MemoryLedger
 from tests.simulation.fleet import Controller, Fleet, leader_of
+from tests.simulation.history import REBUILT
 from tests.simulation.replica import Decide
+from tests.simulation.simulated_log import SimulatedLog
 from tests.simulation.world import InvariantViolated
 
 PRINCIPAL = "user:operator"
@@ -58,7 +62,8 @@ def _iter_actions(fleet: Fleet) -> Iterator[Action]:
     # The item of any other controller in recovery mode says that it ends the mode by catching up with its parent.
     if _list_next_steps(check_recovery_mode, fleet.root, fleet.root.domain):
         yield "confirms the membership", fleet.root, confirm_membership
-    for each in fleet.members[1:]:
+    members = [each for each in fleet.members if not each.has_left]
+    for each in members[1:]:
         parent = fleet.controller_of_domain[each.parent_domain]
         # An air-gapped controller may not know of its revocation, and a restored parent may have forgotten it.
         needs_replacement = any(
@@ -66,10 +71,12 @@ def _iter_actions(fleet: Fleet) -> Iterator[Action]:
             for at in (parent, each)
             for step in _list_next_steps(check_revocation, at, each.domain)
         )
+        if each.predecessor and each.domain not in leader_of(parent).state.authority.records:
+            continue  # The parent rejects a replacement token for an unknown domain.
         if needs_replacement or leader_of(each).proposal().signing_blocked in INACTIVE_KEY_REASONS:
             command = partial(grant_key, child=each)
             yield from _ask_parent(parent, each.domain, f"grants {each.name} a key", command)
-    for each in fleet.members:
+    for each in members:
         state = leader_of(each).state
         for item in check_streams(state, each.domain, AttentionLimits(), LATER_MS):
             match item.next_step.split():
@@ -78,7 +85,12 @@ def _iter_actions(fleet: Fleet) -> Iterator[Action]:
                     yield from _ask_parent(each, domain, f"repeats a transfer of {domain}", command)
                 case [_, _, "unapplied-batches", _, domain] if "accept them" in item.message:
                     yield from _accept_batches(each, domain)
+    for each in members:
+        state = leader_of(each).state
         for move in coordinated_moves(state):
+            if any(check_open_writers(move, LATER_MS)) and fleet.history.forgetful:
+                command = partial(close_writers, move=move, writers=list(move.open_writers))
+                yield f"closes the move of {move.source}", each, command
             for item in check_progress(state, move, LATER_MS):
                 match item.next_step.split():
                     case [*_, domain, "--cancel"]:
@@ -86,6 +98,47 @@ def _iter_actions(fleet: Fleet) -> Iterator[Action]:
                         yield f"cancels the move of {domain}", each, command
                     case [_, _, "retire", domain, *_]:
                         yield f"retires {domain}", each, partial(retire, domain=domain)
+    yield from _rebuild_moved_sites(fleet)
+
+
+def _rebuild_moved_sites(fleet: Fleet) -> Iterator[Action]:
+    """Rebuilds a site whose host runs a retired or unknown successor. Its former domain shows as disconnected."""
+    active = leader_of(fleet.root).state.authority.records
+    for successor in fleet.controllers:
+        if successor.predecessor and successor.domain not in active:
+            source = fleet.by_name[successor.predecessor]
+            if not fleet.is_retired(successor.domain):
+                yield f"stops {successor.name}", fleet.root, partial(_stop, controller=successor)
+            if source.has_left:
+                yield from _ask_parent(
+                    fleet.root,
+                    source.domain,
+                    f"rebuilds {source.name}",
+                    partial(_rebuild, child=source),
+                )
+
+
+def _stop(proposal: Proposal, controller: Controller) -> None:
+    controller.leave()
+
+
+def _rebuild(proposal: Proposal, child: Controller) -> None:
+    """Replaces a controller with one that has a new key and an empty log, as `join` with a replacement token does."""
+    revocation = decide_revocation(
+        proposal.state, child.name, child.domain, REBUILT, is_recovering=False
+    )
+    proposal.write(
+        child.domain, f"controllers/{child.name}", STREAM_SEALED, revocation, principal=PRINCIPAL
+    )
+    grant = grant_key(proposal, child, is_replacement=True)
+    empty = Backup(
+        SimulatedLog(child.name).copy(),
+        grant.first_incarnation,
+        MemoryLedger().data,
+        len(child.signers) - 1,
+    )
+    child.fleet.backups.replace_disk(child, empty)
+    child.has_left = child.is_dismissed = False
 
 
 def _list_next_steps(check: DomainCheck, at: Controller, domain: str) -> list[str]:
@@ -146,7 +199,9 @@ def confirm_membership(proposal: Proposal) -> None:
     recovery.confirm(partial(proposal.write, principal=PRINCIPAL), proposal, replace_key=True)
 
 
-def grant_key(proposal: Proposal, child: Controller, *, is_replacement: bool = False) -> None:
+def grant_key(
+    proposal: Proposal, child: Controller, *, is_replacement: bool = False
+) -> facts_pb2.KeyGrant:
     """Grants a controller a new key. Set `is_replacement` if the same commit revokes the controller."""
     public_key = child.next_signer().public_key
     grant = build_key_grant(
@@ -158,12 +213,15 @@ def grant_key(proposal: Proposal, child: Controller, *, is_replacement: bool = F
         is_replacement=is_replacement,
     )
     proposal.write(child.domain, f"controllers/{child.name}", KEY_GRANT, grant, principal=PRINCIPAL)
+    return grant
 
 
 def retire(proposal: Proposal, domain: str) -> None:
     """Retires a domain."""
     write = partial(proposal.write, principal=PRINCIPAL)
-    retire_domain(write, proposal.state, authority_pb2.Retirement(domain=domain))
+    retire_domain(
+        write, proposal.state, authority_pb2.Retirement(domain=domain, reason="move-stalled")
+    )
 
 
 def _repeat_transfer(proposal: Proposal, domain: str, master: str) -> None:

@@ -138,6 +138,16 @@ class Backups:
         """Restores a backup. The `restore` command announces this to the controller, and a disk rollback does not."""
         history, kind = self._fleet.history, "restore" if is_announced else "rollback"
         self._world.trace(f"{kind} of {controller.name} to offset {backup.end}")
+        self.replace_disk(controller, backup)
+        if is_announced:
+            controller.incarnation = controller.choose_incarnation(backup.incarnation)
+            controller.ledger = MemoryLedger()
+        history.figures.restores += 1
+        history.faults.add(kind)
+
+    def replace_disk(self, controller: Controller, backup: Backup) -> None:
+        """Restarts a controller with the log and files of `backup`."""
+        history = self._fleet.history
         for replica in controller.replicas:
             if replica.alive:
                 replica.crash()
@@ -148,11 +158,6 @@ class Backups:
         }
         controller.incarnation, controller.ledger = backup.incarnation, MemoryLedger(backup.ledger)
         controller.oldest_signer = backup.signer
-        if is_announced:
-            controller.incarnation = controller.choose_incarnation(backup.incarnation)
-            controller.ledger = MemoryLedger()
-        history.figures.restores += 1
-        history.faults.add(kind)
         history.forgetful.add(controller.name)
         self._restores[controller.name] += 1
         for replica in controller.replicas:

@@ -15,7 +15,7 @@ from itertools import combinations
 
 from tests.simulation.disasters.play import play_disaster
 from tests.simulation.history import Figures
-from tests.simulation.mix import NOT_DURING_MOVES, SHARES
+from tests.simulation.mix import SHARES
 from tests.simulation.run import simulate, simulate_rollouts
 
 #: Maximum number of worker processes. The smallest machine has two cores.
@@ -84,8 +84,7 @@ class Summary:
     def missing_pairs(self) -> list[tuple[str, str]]:
         """The pairs of fault kinds that never occurred together, although the campaign was large enough."""
         pairs = combinations(self.kinds, 2) if self.seeds >= SEEDS_FOR_ALL_PAIRS else ()
-        separate = {("move", kind) for kind in NOT_DURING_MOVES}
-        return [pair for pair in pairs if not self.figures.pairs[pair] and pair not in separate]
+        return [pair for pair in pairs if not self.figures.pairs[pair]]
 
     def format_pairs(self) -> str:
         """Returns a table of the number of passing fleets in which two fault kinds both took effect."""

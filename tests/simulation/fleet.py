@@ -114,7 +114,7 @@ class Controller:
         self.gaps = 0
         #: True once its parent has refused it as retired. It calls on until the faults end.
         self.is_dismissed = False
-        #: True if its host runs its successor now.
+        #: True if its host runs its successor now, or was rebuilt after a failed move.
         self.has_left = False
         #: The controller that its host ran before a move, if any.
         self.predecessor = ""
@@ -265,6 +265,11 @@ class Controller:
         self.dial_attempts += 1
         world.after(delay_ms, self._dial)
 
+    def leave(self) -> None:
+        """Disconnects this controller, because its host runs another one from now on."""
+        self.has_left = self.is_dismissed = True
+        self.fleet.network.cut(self.number, silently=False)
+
     def retry_if_readmitted(self) -> None:
         """A retired controller keeps calling. Only a call after its retirement was lost or voided is simulated."""
         parent = self.fleet.controller_of_domain[self.parent_domain].leader
@@ -373,8 +378,13 @@ class Fleet:
         return [each for each in self.controllers if not self.is_retired(each.domain)]
 
     def is_retired(self, domain: str) -> bool:
-        """Returns whether the root knows that a controller's domain, or one of its ancestors, is retired."""
+        """Returns whether the root knows that a controller's domain, or one of its ancestors, is retired.
+
+        A successor that was given up, because the root has no record of it, counts as retired too.
+        """
         at = self.controller_of_domain.get(domain)
+        if at is not None and at.predecessor and at.has_left:
+            return True
         root = self.root.leader or max(self.root.replicas, key=lambda each: each.token)
         is_named = domain in root.state.authority.retired
         return is_named or (at is not None and self.is_retired(at.parent_domain))
@@ -396,17 +406,18 @@ class Fleet:
             child.dial_soon()
         return bool(children)
 
-    def switch(self, source: Controller, name: str, parent: Controller) -> Controller:
-        """The host of a moved controller runs its successor from now on: with the same keys, and an empty log."""
+    def switch(
+        self, source: Controller, state: FederationState, name: str, parent: Controller
+    ) -> Controller:
+        """The host of a moved controller runs its successor from now on: with the same key, and an empty log."""
         successor = Controller(self, len(self.controllers), parent.number, name)
-        successor.signers, successor.predecessor = source.signers, source.name
+        successor.signers, successor.predecessor = [source.signer_for(state)], source.name
         self.controllers.append(successor)
         self.parents.append(parent.number)
         self.contested.append(successor)
         self.by_name[name] = self.controller_of_domain[successor.domain] = successor
         self.network.links[successor.number] = Link(successor.number, self.world.between(1, 30), 10)
-        source.has_left = source.is_dismissed = True
-        self.network.cut(source.number, silently=False)
+        source.leave()
         self.world.after(self.world.between(1, 300), successor.elect)
         return successor
 

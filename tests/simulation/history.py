@@ -29,6 +29,9 @@ SHARED_IDS = ("staging", "testing", "edge")
 #: The reason of every revocation that voids events which its author has received.
 VOID_SINCE = "compromised earlier"
 
+#: The reason of a revocation that is a repair rather than a fault.
+REBUILT = "rebuilt"
+
 
 class WriteId(NamedTuple):
     """Identifies a write, also after a repair has appended it again under another sequence number."""
@@ -199,9 +202,10 @@ class History:
         self.by_key[name.key].append(write)
         if write.aspect == "stream_sealed":
             self.forgetful.add(write.body().controller)
-            self.faults.add("void-since" if write.body().reason == VOID_SINCE else "revocation")
+            if write.body().reason != REBUILT:
+                self.faults.add("void-since" if write.body().reason == VOID_SINCE else "revocation")
         elif write.aspect == "retirement":
-            if not write.body().successor:
+            if not write.body().reason:  # Otherwise, it ends a move.
                 self.faults.add("retirement")
         elif write.aspect == "domain_move":
             self.faults.add("move")

@@ -34,9 +34,6 @@ SHARES = {
     "move": 0.35,
 }
 
-#: A site move does not survive the loss of its records yet. In a fleet with these kinds, it follows the recovery.
-NOT_DURING_MOVES = frozenset({"restore", "rollback", "revocation", "void-since"})
-
 #: The time in which a fleet has the numbers of faults that `Mix.plan` lists.
 FAULTY_MS = 4_000
 

@@ -4,27 +4,29 @@ Invariant I23: a move loses nothing. It ends, unless it is cancelled; then the s
 all that the source's controller has written. Each value in the source has a copy in the successor, also if it came
 late. The successor writes nothing before it has the copies, and its nodes live there. Each former parent confirms the
 end, and nothing that it writes after that is copied.
+
+After a restore or revocation, I16 accounts for the lost writes, and a value may be copied twice. If the move is
+cancelled or all its records are lost, the source has its nodes and a controller again.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from controller.features.moves.blockers import find_move_blockers
 from controller.fleet.assignment.membership import get_assignment_after_reparenting
-from controller.fleet.recovery import require_not_recovering
+from controller.fleet.recovery import is_recovering, require_not_recovering
 from controller.fleet.state_view import find_node_placement
 from federation.errors import WrongState
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, EXISTENCE, PLACEMENT, POLICY
 from federation.events.causality import covers
 from federation.events.codec import Write
-from federation.events.identifiers import Key, get_controller_id_for_domain
+from federation.events.identifiers import Key, Lane, StreamId, get_controller_id_for_domain
 from federation.state.moves import (
-    COPIED_PHASES,
-    find_outgoing_move,
+    find_due_switch,
     get_known_moves,
+    is_before_cutoff,
     pause_reason,
     read_reply,
 )
@@ -50,15 +52,15 @@ POLICIES = ("policies/moved-0", "policies/moved-1")
 CANCELLED = 0.15
 
 #: The fault kinds that can stall a move, so that an attention item asks for its cancellation.
-DISRUPTIVE = {"retirement", "collision"}
+DISRUPTIVE = {"retirement", "collision", "restore", "rollback", "revocation", "void-since"}
 
 
-def choices(fleet: Fleet, candidates: Sequence[Controller]) -> list[tuple[Controller, Controller]]:
+def choices(fleet: Fleet) -> list[tuple[Controller, Controller]]:
     """Returns the controllers that could move, each with a new parent."""
     return [
         (source, parent)
-        for source in candidates[1:]
-        for parent in candidates
+        for source in fleet.controllers[1:]
+        for parent in fleet.controllers
         if source.number not in fleet.parents
         and source.courier is None
         and parent.number not in (source.number, source.parent)
@@ -77,6 +79,7 @@ class Moving:
         self._domain = f"d{len(fleet.controllers)}"
         self._is_ordered = False
         self._successor: Controller | None = None
+        self._left_with: dict[StreamId, int] = {}
         self._phases: set[int] = set()
         self._is_cancelled_by_user = False
         self._nodes: list[str] = []
@@ -206,7 +209,7 @@ class Moving:
         """Does what is due about the move after a commit, or after an election."""
         state, me = replica.state, replica.controller
         for move in get_known_moves(state):
-            if me is self._coordinator:
+            if me is self._coordinator and not is_recovering(state, replica.identity):
                 self._lead(replica, move)
             if moves.must_report_cutoff(state, move, me.domain):
                 replica.submit(partial(moves.report_cutoff, move=move), _ignore)
@@ -222,10 +225,10 @@ class Moving:
                 and not pause_reason(state, me.domain)
             ):
                 replica.submit(partial(self._reply, me, move), _ignore)
-        left = find_outgoing_move(state, me.domain)
-        if left is not None and left.phase in COPIED_PHASES and self._successor is None:
+        if self._successor is None and find_due_switch(state, me.domain):
+            self._left_with = {stream: held.applied for stream, held in state.own_streams().items()}
             self._successor = self._fleet.switch(
-                me, get_controller_id_for_domain(self._domain), self._parent
+                me, state, get_controller_id_for_domain(self._domain), self._parent
             )
             self._world.trace(f"{me.name} becomes {self._successor.name}")
 
@@ -237,13 +240,16 @@ class Moving:
             for _ in range(world.between(1, 5)):
                 world.after(world.between(0, 150), self._write)
         subjects = list(state.iter_subjects(move.source, "nodes"))
-        if MovePhase(move.phase) in moves.COPYING_PHASES and (
+        if moves.is_moving_nodes(state, move) and (
             left := find_nodes_to_move(state, move, subjects)
         ):
             # One node in a commit, so that crashes come between them.
             replica.submit(
                 lambda proposal: move_nodes(
-                    proposal, move, left[:1], get_assignment_after_reparenting
+                    proposal,
+                    moves.reload_move(proposal.state, move),
+                    left[:1],
+                    get_assignment_after_reparenting,
                 ),
                 _ignore,
             )
@@ -266,13 +272,31 @@ class Moving:
             moves.close_source(proposal, move, me.signer_for(state).public_key)
         else:
             moves.write_reply(proposal, move, MoveReply(serves={}))
-            for key, write in self._acknowledged:
+            for key, write in self._acknowledged if not self._has_lost_records() else ():
                 if write.origin.controller == self._source.name and not state.siblings(
                     self._new(key)
                 ):
                     _fail(f"{me.name} serves without {key}")
 
     # The check.
+
+    def _has_lost_records(self) -> bool:
+        """Returns whether the source or its old ancestors, which include the coordinator, may have lost events."""
+        return any(each.name in self._fleet.history.forgetful for each in self._path(self._source))
+
+    def _check_source_resumes(self, state: FederationState) -> None:
+        source = self._source.domain
+        if self._domain in state.authority.records:
+            _fail(f"the move has failed, and {self._domain} remains")
+        if self._fleet.is_retired(source):
+            return
+        if self._source.has_left or pause_reason(_state(self._source), source):
+            _fail(f"the move has failed, and {self._source.name} does not write again")
+        for node in self._nodes:
+            if PLACEMENT.read(state, source, node):
+                home = find_node_placement(state, node)
+                if home is None or home.domain != source:
+                    _fail(f"the move has failed, and {node} lives in {home}")
 
     def _is_cut_off(self, write: Write) -> bool:
         """Returns whether a former parent made a write, and was retired, perhaps before it could send the write."""
@@ -281,23 +305,19 @@ class Moving:
 
     def check(self) -> bool:
         """Returns whether the site has moved. Raises `InvariantViolated`."""
-        state, source = _state(self._coordinator), self._source.domain
+        state, history = _state(self._coordinator), self._fleet.history
         if self._fleet.is_retired(self._coordinator.domain):
             return False
-        is_following = not self._fleet.is_retired(source) and bool(
-            self._successor or pause_reason(_state(self._source), source)
-        )
-        if not get_known_moves(state):
-            if self._is_ordered:
-                _fail(f"{self._coordinator.name} has forgotten the move")
-            return False  # The order was rejected, or lost with its replica.
-        [move] = get_known_moves(state)
-        if MovePhase(move.phase) == MovePhase.CANCELLED:
-            if not (self._is_cancelled_by_user or self._fleet.history.faults & DISRUPTIVE):
+        known = get_known_moves(state)
+        if self._is_ordered and not known and not self._has_lost_records():
+            _fail(f"{self._coordinator.name} has forgotten the move")
+        remaining = [each for each in known if MovePhase(each.phase) != MovePhase.CANCELLED]
+        if not remaining:
+            if known and not (self._is_cancelled_by_user or history.faults & DISRUPTIVE):
                 _fail("the move has stalled without a cause")
-            if is_following:
-                _fail(f"the move is cancelled, and {self._source.name} does not write again")
+            self._check_source_resumes(state)
             return False
+        [move] = remaining
         if MovePhase(move.phase) == MovePhase.DONE and self._fleet.is_retired(self._domain):
             return False
         if MovePhase(move.phase) != MovePhase.DONE or self._successor is None:
@@ -307,17 +327,24 @@ class Moving:
             _fail(f"{move.source} is not retired")
         if move.open_writers:
             _fail(f"{', '.join(move.open_writers)} can still write for the successor")
-        for stream, held in _state(self._source).streams.items():
-            if (
-                stream.origin.controller == self._source.name
-                and state.received(stream) < held.applied
-            ):
+        above = {each.name for each in self._path(self._source)[1:]}
+        for stream, sequence in (
+            self._left_with.items() if above.isdisjoint(history.forgetful) else ()
+        ):
+            is_optional = self._has_lost_records() and (
+                stream.lane is Lane.AUDIT or state.limit(stream)
+            )
+            if state.received(stream) < sequence and not is_optional:
                 _fail(f"{self._coordinator.name} lacks the end of {stream}")
         there = _state(self._successor)
         for key, write in self._acknowledged:
+            if history.forgetful and (self._has_lost_records() or key.domain == self._domain):
+                continue
             if not (_has(state, key, write) or self._is_cut_off(write)):
                 _fail(f"{self._coordinator.name} lacks {key} of {write.dot}")
         for key in (key for key, _ in self._acknowledged if state.siblings(key)):
+            if key.domain == move.source and self._is_too_late(move, state, key):
+                continue
             if key.aspect == PLACEMENT:
                 home = find_node_placement(there, key.subject)
                 if home is None or home.domain != self._domain:
@@ -325,6 +352,13 @@ class Moving:
             elif key.domain == move.source:
                 self._check_copies(key, state, there)
         return True
+
+    def _is_too_late(self, move: DomainMove, state: FederationState, key: Key) -> bool:
+        """Returns whether a writer that had forgotten the move wrote after its cutoff (`writes-not-moved`)."""
+        placements = state.siblings(Key(key.domain, key.subject, PLACEMENT))
+        return self._has_lost_records() and not all(
+            is_before_cutoff(move, write) for write in (*state.siblings(key), *placements)
+        )
 
     def check_intrusions(self) -> None:
         """Raises `InvariantViolated`."""
@@ -350,7 +384,13 @@ class Moving:
         new_key = self._new(key)
         for value in coordinator.siblings(key):
             copies = self._copies(key, value)
-            if len(copies) != 1 or not _has(successor, new_key, copies[0]):
+            if self._has_lost_records():
+                if not any(
+                    not each.event().HasField("moved_from") or each.body() == value.body()
+                    for each in successor.siblings(new_key)
+                ) and not any(_has(successor, new_key, copy) for copy in copies):
+                    _fail(f"the successor lacks {key} of {value.dot}")
+            elif len(copies) != 1 or not _has(successor, new_key, copies[0]):
                 _fail(f"{key} of {value.dot} has {len(copies)} copies, or the successor lacks it")
 
     def _new(self, key: Key) -> Key:

@@ -9,10 +9,9 @@ from functools import partial
 from tests.simulation import invariants
 from tests.simulation.attention import follow_attention_items
 from tests.simulation.clients import Clients
-from tests.simulation.faults import Faults
-from tests.simulation.fleet import TICK_MS, Controller, Fleet
+from tests.simulation.fleet import TICK_MS, Fleet
 from tests.simulation.history import Figures
-from tests.simulation.mix import FAULTY_MS, NOT_DURING_MOVES, Mix, draw_kinds
+from tests.simulation.mix import FAULTY_MS, Mix, draw_kinds
 from tests.simulation.moving import Moving, choices
 from tests.simulation.retiring import Retiring
 from tests.simulation.rollouts.play import RandomHistory
@@ -82,9 +81,9 @@ def _play(fleet: Fleet, mix: Mix, *, with_rollouts: bool) -> None:
     for kind in ("restore", "rollback"):
         if kind in mix.kinds:
             fleet.backups.plan(300, FAULTY_MS - 100, is_announced=kind == "restore")
-    has_move = "move" in mix.kinds and rollouts is None
-    if has_move and NOT_DURING_MOVES.isdisjoint(mix.kinds):
-        _plan_move(fleet, fleet.controllers)
+    if "move" in mix.kinds and rollouts is None and (pairs := choices(fleet)):
+        fleet.moving = Moving(fleet, *world.chance.choice(pairs))
+        fleet.moving.plan(FAULTY_MS)
     retiring = Retiring(fleet)
     if "retirement" in mix.kinds and not with_rollouts:
         for _ in range(world.between(1, 3)):
@@ -98,13 +97,10 @@ def _play(fleet: Fleet, mix: Mix, *, with_rollouts: bool) -> None:
     retiring.check()
     invariants.check(fleet)
     mix.namesakes.check()
-    if has_move and fleet.moving is None:
-        _move_after_recovery(fleet, mix.faults)
     if fleet.moving is not None and fleet.moving.check():
         fleet.moving.intrude()
         come_to_rest(world, fleet)
         fleet.moving.check_intrusions()
-    if has_move:
         invariants.check(fleet)
     if rollouts is not None:
         _reconnect_air_gaps(fleet)
@@ -142,23 +138,6 @@ def _retire_during_rollout(fleet: Fleet, mix: Mix, rollouts: RandomHistory) -> N
     rollouts.check_last_rollout()
     retiring.check()
     invariants.check(fleet)
-
-
-def _plan_move(fleet: Fleet, candidates: Sequence[Controller]) -> None:
-    if pairs := choices(fleet, candidates):
-        fleet.moving = Moving(fleet, *fleet.world.chance.choice(pairs))
-        fleet.moving.plan(FAULTY_MS)
-
-
-def _move_after_recovery(fleet: Fleet, faults: Faults) -> None:
-    world = fleet.world
-    _plan_move(fleet, fleet.members)
-    fleet.go_on()
-    for _ in range(world.between(0, 6)):
-        world.after(world.between(50, FAULTY_MS - 100), faults.strike)
-    world.run_until(world.now_ms + FAULTY_MS)
-    faults.heal()
-    come_to_rest(world, fleet)
 
 
 def _plan_requests(world: World, clients: Clients, strikes: Sequence[int]) -> None:

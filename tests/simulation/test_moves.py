@@ -33,5 +33,6 @@ def test_retirement_ends_a_move_whose_successor_never_connects(
     fleet.healed = True
     follow_attention_items(fleet, partial(come_to_rest, world, fleet))
 
-    assert [MovePhase(each.phase) for each in get_known_moves(root.state)] == [MovePhase.DONE]
-    assert root.state.authority.retired.keys() == {"d2", "d3"}
+    assert [MovePhase(each.phase) for each in get_known_moves(root.state)] == [MovePhase.CANCELLED]
+    assert root.state.authority.retired.keys() == {retired, "d3"}
+    assert fleet.controllers[2].is_linked == (retired == "d3")

@@ -8,10 +8,11 @@ from functools import partial
 from controller.features.moves.blockers import MAX_LISTED_IDS
 from controller.features.moves.node_scan import scan_nodes
 from controller.fleet.assignment.membership import get_assignment_after_reparenting
+from controller.fleet.recovery import is_recovering
 from controller.fleet.state_view import summarize_names
 from controller.replica.reconciler import PendingWrite, Reconciler, ReconcileResult
 from controller.replica.replica import Replica
-from federation.events.aspects import DOMAIN_MOVE, MOVE_REPLY, RETIREMENT
+from federation.events.aspects import DOMAIN_MOVE, MOVE_REPLY, PLACEMENT, RETIREMENT, STREAM_SEALED
 from federation.state.applied import AppliedCommit
 from federation.writes import moves
 from federation.writes.move_copies import declarations_to_copy, find_nodes_to_move, move_nodes
@@ -19,6 +20,7 @@ from federation.writes.placement import is_fully_processed
 from federation.writes.proposal import Proposal
 from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.v1 import audit_pb2
+from souverix.v1.move_pb2 import MOVE_PHASE_CANCELLED
 
 #: Seconds between checks of a source domain that still has unapplied events.
 RETRY_S = 1.0
@@ -39,19 +41,35 @@ class MoveCoordinator(Reconciler[int]):
         self.queue.add_all(self._moves)
 
     def on_commit(self, applied: AppliedCommit) -> None:
-        """Queues all moves if a move record changed, and otherwise the moves whose source received events."""
-        if applied.select_keys(DOMAIN_MOVE, MOVE_REPLY, RETIREMENT):
+        """Queues all moves if a move or the membership changed, and otherwise those whose source has new events."""
+        if applied.authority_changed or applied.select_keys(
+            DOMAIN_MOVE, MOVE_REPLY, RETIREMENT, STREAM_SEALED
+        ):
             self.enqueue_initial()
         elif self._moves:
             domains = {stream.domain for stream in applied.streams}
-            self.queue.add_all(key for key, move in self._moves.items() if move.source in domains)
+            # The source of a cancelled move is in use, so its nodes are scanned only if one of them has left.
+            placed = {
+                key.domain
+                for key in applied.keys
+                if key.aspect == PLACEMENT
+                and (placement := key.read(self.state))
+                and placement.domain != key.domain
+            }
+            self.queue.add_all(
+                key
+                for key, move in self._moves.items()
+                if move.source in (placed if move.phase == MOVE_PHASE_CANCELLED else domains)
+            )
 
     async def reconcile(self, key: int) -> ReconcileResult:
         """Copies a moving domain's remaining nodes, or advances the move to its next phase."""
         move = self._moves.get(key)
         if move is None:
             return None
-        if moves.MovePhase(move.phase) in moves.COPYING_PHASES:
+        if is_recovering(self.state, self.replica.identity):
+            return RETRY_S  # Peers may still return later steps, or the successor's retirement.
+        if moves.is_moving_nodes(self.state, move):
             pending_nodes = await scan_nodes(
                 self.state,
                 move.source,
@@ -86,7 +104,11 @@ class MoveCoordinator(Reconciler[int]):
         if current_move.phase != move.phase:
             return  # The phase changed after the nodes were scanned.
         is_done = moves.MovePhase(move.phase) is moves.MovePhase.DONE
-        late_writes = declarations_to_copy(self.state, current_move) if is_done else []
+        late_writes = (
+            declarations_to_copy(self.state, current_move)
+            if is_done and moves.is_copying(self.state, move)
+            else []
+        )
         if late_writes:
             # The coordinator signs the copies, so this audit entry is the only record of the original writers.
             writers = sorted({write.origin.controller for _, write in late_writes})

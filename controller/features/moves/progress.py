@@ -13,7 +13,7 @@ from federation.events.aspects import ENROLLMENT, TPM_BINDING, TRUST_CHAIN
 from federation.events.identifiers import Key, get_controller_id_for_domain
 from federation.state.moves import read_reply
 from federation.state.state import FederationState
-from federation.writes.moves import MovePhase, can_create_successor
+from federation.writes.moves import MovePhase, can_create_successor, has_revoked_key
 from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.v1 import enrollment_pb2, move_pb2
 
@@ -83,6 +83,10 @@ def _describe_wait(state: FederationState, move: DomainMove) -> str:
                 f"a user to cancel the move: the ID {move.successor} is in use, or a domain involved "
                 "has been retired"
             )
+        case MovePhase.OFFERED | MovePhase.COPYING | MovePhase.COPIED if has_revoked_key(
+            state, move
+        ):
+            return f"a user to end the move: the signing key of {move.source} was revoked"
         case MovePhase.ORDERED:
             return _describe_pending_reply(state, move, move.parent, f"to accept {move.successor}")
         case MovePhase.OFFERED if not read_reply(state, move, move.source).HasField("closed"):

@@ -22,10 +22,10 @@ from controller.pki.issuing import Issuer
 from controller.pki.key_store import CA_ENTRY, KeyStore, ca_to_pem
 from controller.replica.blobs import BlobStore
 from controller.replica.replica import Replica
-from federation.events.aspects import DOMAIN_MOVE
+from federation.events.aspects import DOMAIN_MOVE, MOVE_REPLY
 from federation.events.identifiers import get_controller_id_for_domain
 from federation.state.applied import AppliedCommit
-from federation.state.moves import COPIED_PHASES, find_outgoing_move, get_known_moves
+from federation.state.moves import COPIED_PHASES, find_due_switch, get_known_moves
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
 from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.trust.durable_files import make_private_directory, sync_directory, write_durably
@@ -71,7 +71,7 @@ class SuccessorSwitch:
         changed = asyncio.Event()
 
         def on_commit(applied: AppliedCommit) -> None:
-            if applied.select_keys(DOMAIN_MOVE):
+            if applied.select_keys(DOMAIN_MOVE, MOVE_REPLY):
                 changed.set()
 
         with self._replica.changes.listen(on_commit):
@@ -88,7 +88,7 @@ class SuccessorSwitch:
     async def _process_moves(self) -> None:
         """Shares blobs with successor domains. Raises `DomainMoved` if this replica's own domain has moved."""
         state = self._replica.state
-        outgoing_move = find_outgoing_move(state, self._replica.config.controller.domain)
+        outgoing_move = find_due_switch(state, self._replica.config.controller.domain)
         for move in get_known_moves(state):
             is_known = state.authority.get_path(move.source) is not None
             if (
@@ -102,7 +102,7 @@ class SuccessorSwitch:
                     ]
                     await asyncio.wrap_future(owners.share(source_entries, move.successor))
                 self._shared_successors.add(move.successor)
-        if outgoing_move is not None and outgoing_move.phase in COPIED_PHASES:
+        if outgoing_move is not None:
             trust = trust_key(outgoing_move.source).read(state) or CertificateAuthority()
             await asyncio.to_thread(self._stage_files, outgoing_move, trust)
             _log.info(

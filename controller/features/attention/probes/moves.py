@@ -7,15 +7,25 @@ from collections.abc import Iterator
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import ProbeContext, probe
 from controller.fleet.attention.rules import Severity
-from federation.events.identifiers import Lane
-from federation.state.moves import is_after_cutoff
+from controller.replica.node_rules import get_current_freshness
+from federation.events.aspects import MOVE_REPLY
+from federation.events.clock import hlc_to_ms
+from federation.events.identifiers import Key, Lane
+from federation.rules.keys import index_stream_ends
+from federation.state.moves import (
+    COLLECTION,
+    find_outgoing_move,
+    is_after_cutoff,
+    list_source_ends,
+    stream_name,
+)
 from federation.state.state import FederationState
 from federation.writes.moves import (
+    COPYING_PHASES,
     OPEN_PHASES,
-    TRANSITIONS,
     MovePhase,
-    MoveTrigger,
     coordinated_moves,
+    has_revoked_key,
 )
 from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.v1 import attention_pb2
@@ -55,29 +65,38 @@ WRITES_NOT_MOVED = AttentionKind(
 
 @probe()
 def probe_moves(context: ProbeContext) -> Iterator[Condition]:
-    """Checks each move that this controller coordinated."""
+    """Checks each move that this controller coordinated, and the sites that a move has left without a controller."""
+    for condition in check_abandoned_sources(context.replica.state):
+        if get_current_freshness(context.replica).is_reachable(condition.domain) is False:
+            yield condition
     for move in coordinated_moves(context.replica.state):
         yield from check_progress(context.replica.state, move, context.now_ms)
         if move.HasField("end_time"):
-            yield from _check_open_writers(context, move)
+            yield from check_open_writers(move, context.now_ms)
             yield from _check_late_writes(context, move)
 
 
 def check_progress(state: FederationState, move: DomainMove, now_ms: int) -> Iterator[Condition]:
-    """Reports an overdue move. For example, a domain was retired, or a restore lost the order to the new parent."""
+    """Reports a move that is overdue or cannot finish, with the command that ends it."""
     phase, start_ms = MovePhase(move.phase), move.start_time.ToMilliseconds()
-    if phase not in OPEN_PHASES or now_ms - start_ms < FINISH_WITHIN_MS:
+    if phase not in OPEN_PHASES:
         return
-    message = f"the move under {move.parent} is still in phase {phase.name}"
-    next_step = f"souverixctl get move {move.source}"
-    if (phase, MoveTrigger.CANCEL) in TRANSITIONS:
-        message += f"; cancel it, unless you can fix the cause that `{next_step}` shows"
-        next_step = f"souverixctl federation move {move.source} --cancel"
-    elif move.source in state.authority.retired:
+    message = f"the move under {move.parent} is still in phase {phase.name}; "
+    if has_revoked_key(state, move):
+        message += f"its successor must not keep the revoked signing key of {move.source}, so "
+    elif now_ms - start_ms >= FINISH_WITHIN_MS:
+        message += f"unless you can fix the cause that `souverixctl get move {move.source}` shows, "
+    else:
+        return
+    if phase in COPYING_PHASES and move.successor in state.authority.records:
         message += (
-            f"; {move.source} was retired meanwhile, so retire {move.successor} to end the move"
+            f"retire {move.successor}, which cancels the move. If the site already runs as {move.successor}, "
+            "you must then rebuild its controller"
         )
-        next_step = f"souverixctl federation retire {move.successor} --reason REASON"
+        next_step = f"souverixctl federation retire {move.successor} --reason move-stalled"
+    else:
+        message += "cancel the move"
+        next_step = f"souverixctl federation move {move.source} --cancel"
     yield Condition(
         MOVE_STALLED,
         move.ancestor,
@@ -89,10 +108,43 @@ def check_progress(state: FederationState, move: DomainMove, now_ms: int) -> Ite
     )
 
 
-def _check_open_writers(context: ProbeContext, move: DomainMove) -> Iterator[Condition]:
+def check_abandoned_sources(state: FederationState) -> Iterator[Condition]:
+    """Reports the domains whose controllers stopped writing for a move that is cancelled or lost, and never resumed."""
+    for domain in state.table.domains_of_kind.get(COLLECTION, ()):
+        record = state.authority.records.get(domain)
+        if record is None or find_outgoing_move(state, domain):
+            continue
+        ends = list_source_ends(state, DomainMove(source=domain), [record.controller])
+        for subject in state.iter_subjects(domain, COLLECTION):
+            reply = state.winner(Key(domain, subject, MOVE_REPLY))
+            if reply is None or not reply.body().HasField("closed"):
+                continue
+            closed = {
+                stream_name(stream.origin, stream.lane): end.last_sequence
+                for stream, end in index_stream_ends(
+                    record.controller, reply.body().closed.ends
+                ).items()
+                if stream.domain == domain
+            }
+            closed[stream_name(reply.origin, Lane.CONTROL)] = reply.sequence
+            if all(closed.get(name, 0) >= sequence for name, sequence in ends.items()):
+                yield Condition(
+                    MOVE_STALLED,
+                    domain,
+                    f"domains/{domain}",
+                    Severity.HIGH,
+                    hlc_to_ms(reply.stamp),
+                    f"the move was cancelled or lost, and {record.controller} has not returned. If the site "
+                    f"already runs as the successor, rebuild its controller as {domain}",
+                    f"souverixctl create token {record.parent} --child {domain} --replace --reason move-stalled",
+                )
+                break
+
+
+def check_open_writers(move: DomainMove, now_ms: int) -> Iterator[Condition]:
     """Reports controllers that have not confirmed a completed domain move in time."""
     end_ms = move.end_time.ToMilliseconds()
-    if move.open_writers and context.now_ms - end_ms >= CONFIRM_WITHIN_MS:
+    if move.open_writers and now_ms - end_ms >= CONFIRM_WITHIN_MS:
         yield Condition(
             MOVE_NOT_CLOSED,
             move.successor,
