@@ -203,7 +203,7 @@ def find_due_switch(state: FederationState, domain: str) -> DomainMove | None:
     """Returns the move for which the domain's controller must now leave its log and become the successor, or None."""
     move = find_outgoing_move(state, domain)
     is_due = move and move.phase in COPIED_PHASES and is_source_acknowledged(state, move)
-    return move if is_due else None
+    return move if is_due and not state.reappend_queue else None
 
 
 def is_source_acknowledged(state: FederationState, move: DomainMove) -> bool:
@@ -240,9 +240,15 @@ def is_copy_lost(state: FederationState, source: str, write: Write, new_key: Key
         return False
     originals = (sibling.event().moved_from for sibling in state.siblings(new_key))
     dot = dot_to_message(write.dot)
-    return all(original.domain == source and original.dot != dot for original in originals) and (
-        bool(state.validity.truncations)
-        or any(stream.origin.incarnation != FIRST_INCARNATION for stream in state.own_streams())
+    return all(
+        original.domain == source and original.dot != dot for original in originals
+    ) and may_have_lost_events(state)
+
+
+def may_have_lost_events(state: FederationState) -> bool:
+    """Returns whether this controller was ever restored or revoked, or has repaired a fork."""
+    return bool(state.validity.truncations) or any(
+        stream.origin.incarnation != FIRST_INCARNATION for stream in state.own_streams()
     )
 
 
@@ -255,7 +261,8 @@ def pause_reason(state: FederationState, domain: str) -> str:
     if (domain, COLLECTION) not in state.table.subjects:
         return ""
     if find_outgoing_move(state, domain) is not None:
-        return MOVING_AWAY
+        # Writes that a fork repair has dropped must be appended again, or they would stay behind in the old log.
+        return "" if state.reappend_queue else MOVING_AWAY
     for move in moves_in_domain(state, domain):
         if move.successor == domain and not read_reply(state, move, domain).HasField("serves"):
             is_copied = move.phase in COPIED_PHASES

@@ -32,11 +32,23 @@ from federation.events.causality import join
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Key
-from federation.state.moves import is_before_cutoff, is_copy_lost, reply_key, stream_name
+from federation.state.moves import (
+    is_before_cutoff,
+    is_copy_lost,
+    may_have_lost_events,
+    reply_key,
+    stream_name,
+)
 from federation.state.state import FederationState
 from federation.writes.domains import effective_conflict_strategy
 from federation.writes.node_chains import ValueReader
-from federation.writes.placement import copy_write, is_outranked, move_node, translate_context
+from federation.writes.placement import (
+    copy_write,
+    find_late_writes,
+    is_outranked,
+    move_node,
+    translate_context,
+)
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import aspect_pb2
 from souverix.internal.v1.assignment_pb2 import NodeAssignment
@@ -88,6 +100,13 @@ def find_nodes_to_move(reader: ValueReader, move: DomainMove, subjects: Iterable
     Deleted nodes are included to keep their IDs reserved.
     """
     return [subject for subject in subjects if _must_move(reader, move, subject)]
+
+
+def find_incomplete_nodes(state: FederationState, subjects: Iterable[str]) -> list[str]:
+    """Returns the moved nodes that a move must wait for, because a copy such as their pinned key may have been lost."""
+    if not may_have_lost_events(state):
+        return []
+    return [subject for subject in subjects if find_late_writes(state, state.controller, subject)]
 
 
 def _must_move(reader: ValueReader, move: DomainMove, subject: str) -> bool:

@@ -25,7 +25,7 @@ from souverix.v1 import authority_pb2, controller_pb2
 from tests.simulation.backups import Backup
 from tests.simulation.bundles import MemoryLedger
 from tests.simulation.fleet import Controller, Fleet, leader_of
-from tests.simulation.history import REBUILT
+from tests.simulation.history import REPAIR
 from tests.simulation.replica import Decide
 from tests.simulation.simulated_log import SimulatedLog
 from tests.simulation.world import InvariantViolated
@@ -125,7 +125,7 @@ def _stop(proposal: Proposal, controller: Controller) -> None:
 def _rebuild(proposal: Proposal, child: Controller) -> None:
     """Replaces a controller with one that has a new key and an empty log, as `join` with a replacement token does."""
     revocation = decide_revocation(
-        proposal.state, child.name, child.domain, REBUILT, is_recovering=False
+        proposal.state, child.name, child.domain, REPAIR, is_recovering=False
     )
     proposal.write(
         child.domain, f"controllers/{child.name}", STREAM_SEALED, revocation, principal=PRINCIPAL
@@ -219,9 +219,7 @@ def grant_key(
 def retire(proposal: Proposal, domain: str) -> None:
     """Retires a domain."""
     write = partial(proposal.write, principal=PRINCIPAL)
-    retire_domain(
-        write, proposal.state, authority_pb2.Retirement(domain=domain, reason="move-stalled")
-    )
+    retire_domain(write, proposal.state, authority_pb2.Retirement(domain=domain, reason=REPAIR))
 
 
 def _repeat_transfer(proposal: Proposal, domain: str, master: str) -> None:

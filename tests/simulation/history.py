@@ -29,8 +29,8 @@ SHARED_IDS = ("staging", "testing", "edge")
 #: The reason of every revocation that voids events which its author has received.
 VOID_SINCE = "compromised earlier"
 
-#: The reason of a revocation that is a repair rather than a fault.
-REBUILT = "rebuilt"
+#: The reason of a revocation or retirement that is a repair rather than a fault.
+REPAIR = "repair"
 
 
 class WriteId(NamedTuple):
@@ -202,10 +202,10 @@ class History:
         self.by_key[name.key].append(write)
         if write.aspect == "stream_sealed":
             self.forgetful.add(write.body().controller)
-            if write.body().reason != REBUILT:
+            if write.body().reason != REPAIR:
                 self.faults.add("void-since" if write.body().reason == VOID_SINCE else "revocation")
         elif write.aspect == "retirement":
-            if not write.body().reason:  # Otherwise, it ends a move.
+            if not write.body().successor and write.body().reason != REPAIR:
                 self.faults.add("retirement")
         elif write.aspect == "domain_move":
             self.faults.add("move")

@@ -32,7 +32,7 @@ from federation.state.moves import (
 )
 from federation.state.state import FederationState
 from federation.writes import moves
-from federation.writes.move_copies import find_nodes_to_move, move_nodes
+from federation.writes.move_copies import find_incomplete_nodes, find_nodes_to_move, move_nodes
 from federation.writes.moves import MovePhase, MoveTrigger
 from federation.writes.placement import copy_late_writes, find_late_writes
 from federation.writes.proposal import Proposal
@@ -253,7 +253,9 @@ class Moving:
                 ),
                 _ignore,
             )
-        elif moves.has_pending_work(state, move):
+        elif moves.has_pending_work(state, move) and not (
+            moves.is_copying(state, move) and find_incomplete_nodes(state, subjects)
+        ):
             replica.submit(partial(_lead_in_phase, move), _ignore)
         for subject in subjects:
             if find_late_writes(state, state.controller, subject):

@@ -15,7 +15,12 @@ from controller.replica.replica import Replica
 from federation.events.aspects import DOMAIN_MOVE, MOVE_REPLY, PLACEMENT, RETIREMENT, STREAM_SEALED
 from federation.state.applied import AppliedCommit
 from federation.writes import moves
-from federation.writes.move_copies import declarations_to_copy, find_nodes_to_move, move_nodes
+from federation.writes.move_copies import (
+    declarations_to_copy,
+    find_incomplete_nodes,
+    find_nodes_to_move,
+    move_nodes,
+)
 from federation.writes.placement import is_fully_processed
 from federation.writes.proposal import Proposal
 from souverix.internal.v1.moves_pb2 import DomainMove
@@ -82,9 +87,13 @@ class MoveCoordinator(Reconciler[int]):
                     if can_move
                     else RETRY_S
                 )
-        return (
-            partial(self._advance, move=move) if moves.has_pending_work(self.state, move) else None
-        )
+        if not moves.has_pending_work(self.state, move):
+            return None
+        if moves.is_copying(self.state, move) and await scan_nodes(
+            self.state, move.source, lambda _, subjects: find_incomplete_nodes(self.state, subjects)
+        ):
+            return RETRY_S
+        return partial(self._advance, move=move)
 
     def _move_nodes(
         self, proposal: Proposal, move: DomainMove, pending_nodes: Sequence[str]

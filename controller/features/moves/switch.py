@@ -22,7 +22,7 @@ from controller.pki.issuing import Issuer
 from controller.pki.key_store import CA_ENTRY, KeyStore, ca_to_pem
 from controller.replica.blobs import BlobStore
 from controller.replica.replica import Replica
-from federation.events.aspects import DOMAIN_MOVE, MOVE_REPLY
+from federation.events.aspects import DOMAIN_MOVE
 from federation.events.identifiers import get_controller_id_for_domain
 from federation.state.applied import AppliedCommit
 from federation.state.moves import COPIED_PHASES, find_due_switch, get_known_moves
@@ -68,10 +68,10 @@ class SuccessorSwitch:
     async def run(self) -> None:
         """Watches moves until cancelled. Raises `DomainMoved` when this replica must restart as the successor."""
         await self._replica.wait_until_replayed()
-        changed = asyncio.Event()
+        changed, domain = asyncio.Event(), self._replica.config.controller.domain
 
         def on_commit(applied: AppliedCommit) -> None:
-            if applied.select_keys(DOMAIN_MOVE, MOVE_REPLY):
+            if applied.select_keys(DOMAIN_MOVE) or find_due_switch(self._replica.state, domain):
                 changed.set()
 
         with self._replica.changes.listen(on_commit):
