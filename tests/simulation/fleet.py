@@ -265,6 +265,11 @@ class Controller:
         self.dial_attempts += 1
         world.after(delay_ms, self._dial)
 
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether this is a successor that was stopped, because the root has no record of its domain."""
+        return bool(self.predecessor) and self.has_left
+
     def leave(self) -> None:
         """Disconnects this controller, because its host runs another one from now on."""
         self.has_left = self.is_dismissed = True
@@ -380,10 +385,10 @@ class Fleet:
     def is_retired(self, domain: str) -> bool:
         """Returns whether the root knows that a controller's domain, or one of its ancestors, is retired.
 
-        A successor that was given up, because the root has no record of it, counts as retired too.
+        An abandoned successor counts as retired too.
         """
         at = self.controller_of_domain.get(domain)
-        if at is not None and at.predecessor and at.has_left:
+        if at is not None and at.is_abandoned:
             return True
         root = self.root.leader or max(self.root.replicas, key=lambda each: each.token)
         is_named = domain in root.state.authority.retired

@@ -116,7 +116,9 @@ def _state(controller: Controller) -> FederationState:
 
 def shared_domains(fleet: Fleet, child: Controller) -> set[str]:
     """Returns the domains whose events a child and its parent exchange: its path, its own domain, and those below."""
-    shared = {c.domain for c in fleet.controllers if child in _path(fleet, c)}
+    shared = {
+        c.domain for c in fleet.controllers if child in _path(fleet, c) and not c.is_abandoned
+    }
     return shared | {c.domain for c in _path(fleet, child)}
 
 
@@ -166,7 +168,7 @@ def _check_level(fleet: Fleet, states: dict[str, FederationState]) -> None:
         assert child.parent is not None
         below, above = states[child.name], states[fleet.controllers[child.parent].name]
         shared = shared_domains(fleet, child)
-        beneath = {c.domain for c in fleet.controllers if child in _path(fleet, c)}
+        beneath = shared & {c.domain for c in fleet.controllers if child in _path(fleet, c)}
         for stream in {**below.streams, **above.streams}:
             audit = stream.lane is Lane.AUDIT
             if stream.domain not in (beneath if audit else shared):

@@ -347,6 +347,12 @@ class Moving:
         for key in (key for key, _ in self._acknowledged if state.siblings(key)):
             if key.domain == move.source and self._is_too_late(move, state, key):
                 continue
+            if (
+                key.subject in self._nodes
+                and self._has_lost_records()
+                and not PLACEMENT.read(state, key.domain, key.subject)
+            ):
+                continue  # The node's creation is lost or void.
             if key.aspect == PLACEMENT:
                 home = find_node_placement(there, key.subject)
                 if home is None or home.domain != self._domain:
@@ -387,6 +393,11 @@ class Moving:
         for value in coordinator.siblings(key):
             copies = self._copies(key, value)
             if self._has_lost_records():
+                if any(
+                    covers(later.context, value.dot) and self._copies(key, later)
+                    for later in self._fleet.history.by_key[key]
+                ):
+                    continue  # The write that replaced it was copied, and then lost or voided in the source.
                 if not any(
                     not each.event().HasField("moved_from") or each.body() == value.body()
                     for each in successor.siblings(new_key)
