@@ -115,7 +115,8 @@ def _must_move(reader: ValueReader, move: DomainMove, subject: str) -> bool:
         return False
     domain = write.body().domain
     if move.phase == move_pb2.MOVE_PHASE_CANCELLED:
-        return domain == move.successor
+        # Another coordinator may have retried the move with the same successor ID.
+        return domain == move.successor and write.origin.controller == move.coordinator
     is_arrival_lost = domain == move.successor and not reader.winner(
         Key(domain, subject, PLACEMENT)
     )
