@@ -8,6 +8,7 @@ from unittest.mock import ANY
 import pytest
 
 from souverix.cli.exit_codes import ExitCode
+from souverix.v1 import controller_pb2
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
 
@@ -154,3 +155,20 @@ def test_a_controller_has_no_mode_until_it_has_synced(fleet: Fleet) -> None:
     root.send_bundle(zone)
     zone.send_bundle(root)
     assert "AUTONOMOUS" in root.ctl("get overview zone").out
+
+
+def test_bundles_reduce_the_lag_of_a_peer_that_was_once_connected(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    root.ctl("set authority zone --sync manual")
+    fleet.advance(seconds=10)
+    fleet.partition(zone)
+    root.ctl("create policy global/sip --config app:port=5060 --yes")
+    fleet.advance(seconds=120)
+
+    root.send_bundle(zone)
+    zone.send_bundle(root)
+
+    [peer] = root.api.ListPeers(controller_pb2.ListPeersRequest()).peers
+    [_, child] = root.api.ListControllers(controller_pb2.ListControllersRequest()).controllers
+    assert child.HasField("sync_lag")
+    assert max(peer.lag.behind.seconds, child.sync_lag.seconds) < 60

@@ -106,7 +106,9 @@ class LagRecorder:
                     # The controller has never been seen, or is still within the connection grace period.
                     continue
             debt, waiting_events = debts.get(controller), None
-            if debt is not None:
+            air_gap = freshness.find_air_gap(domain)
+            # The debt of a closed session omits the acknowledgements in later bundles.
+            if debt is not None and not (air_gap and air_gap.is_by_bundle):
                 behind_ms, waiting_events = max(behind_ms, debt.behind_ms), debt.events
             lag = Lag(freshness.now_ms // 60_000, max(0, behind_ms) // 1000, waiting_events)
             yield controller, lag

@@ -21,7 +21,7 @@ from controller.rpc.services import ServicePart
 from controller.scheduling.sliced_scan import iter_in_slices
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.bundle.ledger import BundleLedger
-from controller.sync.bundle.pending_changes import PendingChanges
+from controller.sync.bundle.pending_changes import PendingChanges, get_peer_positions
 from controller.sync.link_scope import get_link_scope
 from controller.sync.links import Links
 from controller.sync.peer_view import PeerView
@@ -232,7 +232,7 @@ class ControllerService(ServicePart):
     def _to_peer_message(self, view: PeerView) -> controller_pb2.Peer:
         sync_debt, now_ms = view.debt, wall_clock_ms()
         ledger_entry = self._ledger.peer(view.controller)
-        if sync_debt is None and ledger_entry is not None:
+        if ledger_entry is not None and (sync_debt is None or view.phase is SyncPhase.CLOSED):
             sync_debt = self._compute_bundle_debt(view.controller, now_ms)
         peer = controller_pb2.Peer(
             controller=view.controller,
@@ -279,10 +279,10 @@ class ControllerService(ServicePart):
         return peer
 
     def _compute_bundle_debt(self, controller: str, now_ms: int) -> SyncDebt:
-        """Computes a peer's sync debt from the acknowledgements in its bundles."""
+        """Computes a peer's sync debt from the acknowledgements in its bundles and its last session."""
         state = self._replica.state
         scope = get_link_scope(self._replica.config, state, controller)
-        peer_positions = self._ledger.acknowledged_positions(controller, state)
+        peer_positions = get_peer_positions(state, self._links, self._ledger, controller)
         return compute_sync_debt(scope, peer_positions, scope.is_sent, 0.0, now_ms)
 
 
