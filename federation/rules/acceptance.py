@@ -160,6 +160,11 @@ def find_anchor_key(
     )
 
 
+def is_domain_pending(stream: StreamId, first_write: Write | None, table: AuthorityTable) -> bool:
+    """Returns whether the stream's domain is not in the tree, and its next event does not declare it."""
+    return table.get_path(stream.domain) is None and not _get_declared_parent(stream, first_write)
+
+
 def _get_declared_parent(stream: StreamId, first_write: Write | None) -> str:
     """Returns the parent domain if `first_write` is the authority record of the stream's domain, or an empty string."""
     if stream.lane is not Lane.CONTROL or first_write is None or first_write.aspect != AUTHORITY:

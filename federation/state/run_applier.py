@@ -8,7 +8,13 @@ from typing import NamedTuple
 
 from federation.events.codec import Write
 from federation.events.identifiers import Lane, StreamId
-from federation.rules.acceptance import PENDING_REASONS, check_event, check_run, find_anchor_key
+from federation.rules.acceptance import (
+    PENDING_REASONS,
+    check_event,
+    check_run,
+    find_anchor_key,
+    is_domain_pending,
+)
 from federation.rules.authority import AuthorityTable
 from federation.rules.keys import KeyRing
 from federation.rules.streams import ReceivedRun, StreamState
@@ -116,6 +122,10 @@ class RunApplier:
                     continue
                 end_sequence, is_certified = segment.last, segment.is_certified
             if is_certified:
+                if not is_local and is_domain_pending(
+                    stream, run.writes[applied_count], self.authority
+                ):
+                    return "DOMAIN_UNKNOWN"
                 state.record_signing_key("")
             elif not is_local and (reason := self._check_signer(stream, state, run, applied_count)):
                 key_id = find_anchor_key(

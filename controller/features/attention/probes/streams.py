@@ -95,6 +95,8 @@ def check_streams(
                     f"souverixctl federation transfer-authority {record.domain} "
                     f"--to {record.master_of_record} --force --reason REASON"
                 )
+            elif state.authority.get_path(stream.domain) is None:
+                message += "; if a restore or revocation removed the domain, create it again"
             elif progress.waiting_reason in (KEY_UNKNOWN, KEY_NOT_VALID):
                 message += (
                     "; if the key grant was lost, confirm who wrote the batches and accept them"
