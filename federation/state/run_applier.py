@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import NamedTuple
 
+from federation.events.aspects import AUTHORITY
 from federation.events.codec import Write
 from federation.events.identifiers import Lane, StreamId
 from federation.rules.acceptance import (
@@ -21,6 +23,9 @@ from federation.rules.streams import ReceivedRun, StreamState
 from federation.rules.validity import FINAL_REASONS, ValidityChecker
 from federation.state.applied import AppliedCommit
 from federation.state.voided_events import VoidedEvents
+
+#: Number of waiting events that are searched for their domain's declaration. Every recheck repeats the search.
+MAX_LOOKAHEAD_EVENTS = 4_096
 
 
 class MergeFunctions(NamedTuple):
@@ -73,6 +78,9 @@ class RunApplier:
             self.quarantined.discard(stream)
         while waiting:
             reason = self._apply_run(stream, state, waiting[0], applied_commit, merges)
+            if reason == "DOMAIN_UNKNOWN" and self._adopt_later_declaration(stream, state):
+                applied_commit.record_authority_change(stream.domain)
+                continue
             if stream in self.voided.streams:
                 applied_count = max(0, state.applied + 1 - waiting[0].first_sequence)
                 self.voided.events.record_applied(stream.domain, waiting[0].writes[:applied_count])
@@ -96,6 +104,33 @@ class RunApplier:
                 self.voided.add_unapplied(stream, state)
                 waiting.clear()
                 self.blocked.discard(stream)
+
+    def _adopt_later_declaration(self, stream: StreamId, state: StreamState) -> bool:
+        """Adds the stream's domain to the tree if one of its waiting events validly declares it.
+
+        For example, the root writes a policy in a zone, a revocation voids the zone's declaration by its region, and
+        the root declares the zone again. The policy and the declaration would otherwise wait for each other.
+        """
+        keys, tree = self.keys, self.authority
+        if stream.lane is not Lane.CONTROL or tree.get_record(stream.domain) is not None:
+            return False
+        limit = self.validity.limit(stream)
+        events = ((run, write) for run in state.waiting for write in run.writes if write)
+        for run, write in islice(events, MAX_LOOKAHEAD_EVENTS):
+            if write.aspect != AUTHORITY or write.term:
+                continue
+            if (
+                (limit is not None and write.sequence > limit.last)
+                or any(each.discards for each in self.validity.restrictions.decisions(stream))
+                or check_run(
+                    stream, run.seal, write, write.sequence, keys, tree, verified=run.verified
+                )
+                or check_event(stream, write, run.seal, keys, tree)
+            ):
+                return False
+            tree.put(write.body())
+            return True
+        return False
 
     def _apply_run(
         self,

@@ -329,7 +329,7 @@ class FederationState:
             # A revoked controller could invent any number of domains.
             if rejected_run.reason in FINAL_REASONS and self.authority.get_path(stream.domain):
                 self.voided.add(stream, self._decode_if_authentic(stream, rejected_run))
-        if self.voided.grants and (
+        if (self.voided.grants or self.authority.retired) and (
             applied_commit.authority_changed
             or len(self.voided.grants) > voided_grant_count
             or not self.blocked.isdisjoint(applied_commit.streams)

@@ -101,13 +101,18 @@ class VoidedEvents:
                 )
 
     def add_dependents(self, blocked: Mapping[StreamId, StreamState], tree: AuthorityTable) -> None:
-        """Tracks the events of the `blocked` streams that wait for a voided grant, directly or through one another."""
-        grant_count = 0
+        """Tracks the events of the `blocked` streams that wait for a voided grant, directly or through one another.
+
+        A retired domain's missing grants no longer arrive, so its blocked streams are tracked too.
+        """
+        grant_count = -1
         while grant_count < len(self.grants):
             grant_count = len(self.grants)
             for stream, stream_state in sorted(blocked.items()):
                 awaited = _list_awaited_grants(stream, stream_state.waiting_reason, tree)
-                if not self.grants.isdisjoint(awaited):
+                if not self.grants.isdisjoint(awaited) or (
+                    awaited and stream.domain in tree.retired
+                ):
                     self.add_unapplied(stream, stream_state)
 
     def serialize(self) -> bytes:

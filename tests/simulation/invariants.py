@@ -122,6 +122,12 @@ def shared_domains(fleet: Fleet, child: Controller) -> set[str]:
     return shared | {c.domain for c in _path(fleet, child)}
 
 
+def _replicated_domains(fleet: Fleet, child: Controller) -> set[str]:
+    """Returns the shared domains, except those whose declaration is lost or void. I5 says when that is allowed."""
+    tree = _state(child).authority
+    return {each for each in shared_domains(fleet, child) if tree.get_path(each)}
+
+
 def _path(fleet: Fleet, controller: Controller) -> list[Controller]:
     path = [controller]
     while path[-1].parent is not None:
@@ -135,8 +141,18 @@ def _list_syncing_children(fleet: Fleet) -> list[Controller]:
     return [
         each
         for each in fleet.controllers[1:]
-        if each in members or (each.is_linked and _state(each).authority.get_path(each.domain))
+        if each in members or (each.is_linked and not _needs_operator(fleet, each))
     ]
+
+
+def _needs_operator(fleet: Fleet, child: Controller) -> bool:
+    """Returns whether a link waits for a grant or a confirmation, which nobody gives in a retired subtree."""
+    return any(
+        state.authority.get_path(child.domain) is None
+        or state.blocked
+        or state.validity.restrictions.list_deferred()
+        for state in map(_state, _path(fleet, child)[:2])
+    )
 
 
 def _fail(invariant: str, message: str) -> None:
@@ -167,7 +183,7 @@ def _check_level(fleet: Fleet, states: dict[str, FederationState]) -> None:
     for child in _list_syncing_children(fleet):
         assert child.parent is not None
         below, above = states[child.name], states[fleet.controllers[child.parent].name]
-        shared = shared_domains(fleet, child)
+        shared = _replicated_domains(fleet, child)
         beneath = shared & {c.domain for c in fleet.controllers if child in _path(fleet, c)}
         for stream in {**below.streams, **above.streams}:
             audit = stream.lane is Lane.AUDIT
@@ -234,7 +250,7 @@ def _check_convergence(fleet: Fleet, states: dict[str, FederationState]) -> None
     for child in _list_syncing_children(fleet):
         assert child.parent is not None
         parent = fleet.controllers[child.parent]
-        for domain in sorted(shared_domains(fleet, child)):
+        for domain in sorted(_replicated_domains(fleet, child)):
             below = views[child.name].get(domain, {})
             above = views[parent.name].get(domain, {})
             if below != above:

@@ -146,7 +146,9 @@ class ObservedState(FederationState):
                 "I4", f"{self.controller} applies {stream} {write.sequence} before its domain"
             )
         # Its writer may have known a record that lost against a concurrent one.
-        latest = tuple(self._terms[at] for at in self.authority.get_path(stream.domain) or ())
+        latest = tuple(
+            self._terms.get(at, 0) for at in self.authority.get_path(stream.domain) or ()
+        )
         must_wait = (
             write.aspect in ("authority", "key_grant")
             and stream.domain not in self.authority.retired

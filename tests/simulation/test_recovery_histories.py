@@ -4,16 +4,19 @@ from __future__ import annotations
 
 from functools import partial
 
-from federation.events.aspects import EXISTENCE, NODE_SPEC, STREAM_SEALED
+from federation.events.aspects import EXISTENCE, NODE_SPEC, POLICY, STREAM_SEALED
 from federation.events.identifiers import Key
+from federation.state.retirement import retirement_key
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import decide_revocation
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import node_pb2
+from souverix.v1 import authority_pb2, node_pb2, policy_pb2
 from tests.simulation import invariants
 from tests.simulation.attention import PRINCIPAL, follow_attention_items, grant_key
+from tests.simulation.duties import write_declaration
 from tests.simulation.faults import Faults
 from tests.simulation.fleet import Controller, Fleet, leader_of
+from tests.simulation.losses import list_reports
 from tests.simulation.network import DOWN, UP
 from tests.simulation.replica import Decide
 from tests.simulation.run import come_to_rest
@@ -57,16 +60,20 @@ class Story:
         writes = leader_of(at).state.siblings(Key(domain, NODE, NODE_SPEC))
         return {write.body().display_name for write in writes}
 
-    def replace(self, at: Controller, child: Controller) -> None:
+    def replace(self, at: Controller, child: Controller, *, voids_all: bool = False) -> None:
         def decide(proposal: Proposal) -> None:
             name, domain = child.name, child.domain
             record = decide_revocation(proposal.state, name, domain, "stolen", is_recovering=False)
+            if voids_all:
+                del record.streams[:]
             proposal.write(
                 domain, f"controllers/{name}", STREAM_SEALED, record, principal=PRINCIPAL
             )
             grant_key(proposal, child, is_replacement=True)
 
-        self.submit(at, decide)
+        leader_of(at).submit(decide, lambda *_: None)  # A rebuild can interrupt the reply.
+        self.wait()
+        assert leader_of(at).state.validity.restrictions.revoked_incarnation(child.name)
 
     def back_up(self, *controllers: Controller) -> None:
         self._backups |= {each: self.fleet.backups.take(each) for each in controllers}
@@ -152,3 +159,36 @@ def test_an_empty_log_does_not_sign_in_a_generation_whose_key_it_has_lost() -> N
 
     assert leader_of(zone).proposal().signing_blocked
     story.recover()
+
+
+def test_a_domain_can_be_declared_again_behind_writes_that_wait_for_it() -> None:
+    story = Story()
+    root, zone = story.root, story.zone
+    key = Key(zone.domain, "policies/base", POLICY)
+    zone.joins_at_start = False
+    story.submit(root, lambda p: p.write(*key, policy_pb2.PolicySpec(), principal=PRINCIPAL))
+    story.replace(root, story.region, voids_all=True)
+    assert not leader_of(story.region).state.siblings(key)
+
+    story.submit(root, partial(write_declaration, child=zone))
+    story.recover()
+
+    assert leader_of(story.region).state.siblings(key)
+
+
+def test_writes_that_wait_for_a_grant_in_a_retired_domain_are_reported() -> None:
+    story = Story()
+    root, region, zone = story.fleet.controllers
+    story.disconnect(region)
+    story.replace(region, zone)
+    story.rename_node(zone, "with a key that the root never learns of")
+    [run] = leader_of(zone).commits(len(zone.log.commits) - 1, 1)[0].runs
+    story.submit(root, lambda p: p.receive(region.name, run))
+    assert leader_of(root).state.blocked
+
+    retirement = authority_pb2.Retirement(domain=region.domain, reason="closed")
+    story.submit(
+        root, lambda p: p.write(*retirement_key(region.domain), retirement, principal=PRINCIPAL)
+    )
+
+    assert NODE in {event.subject for each in list_reports(story.fleet) for event in each.events}

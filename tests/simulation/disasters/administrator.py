@@ -46,6 +46,8 @@ class Withdrawal:
     #: The peers that were in sync with the victim at a time when it knew this decision.
     witnesses: set[Controller] = field(default_factory=set)
 
+    #: The victim's incarnation when it last gained witnesses.
+    witnessed_in: str = ""
     #: Whether a restore since this decision may have lost it.
     predates_restore: bool = False
 
@@ -144,8 +146,10 @@ class Administrator:
         try:
             grant = grants.verify_grant(parent.state, victim.domain, signed)
         except grants.GrantRejected:
-            # A revoked key proves nothing, so the product does not offer this admission. The zone joins again.
-            if parent.state.validity.restrictions.revoked_incarnation(victim.name):
+            # A revoked or forgotten key proves nothing, so the product does not offer this admission.
+            if victim.signers[1:] or parent.state.validity.restrictions.revoked_incarnation(
+                victim.name
+            ):
                 return
             raise
         if (lost := grants.lost_incarnation(parent.state, grant)) >= parent.identity.incarnation:

@@ -77,19 +77,23 @@ class Checks:
         """Checks I31 and the first half of I32, and records the peers that are witnesses from now on."""
         fleet, victim = self._fleet, self._fleet.victim
         state, in_sync = leader_of(victim).state, set(filter(self._is_in_sync, fleet.peers))
+        revoked = state.validity.restrictions.revoked_incarnation(victim.name)
         for each in self._list_valid(state):
+            if each.zone.domain in state.authority.retired and each.zone.is_linked:
+                raise InvariantViolated("I31", f"{each.zone.name} is retired, and still linked")
             # A revocation waits until its domain is admitted. Nothing of that domain is accepted meanwhile.
             is_due = each.key.aspect == RETIREMENT or each.zone.domain in state.authority.records
             if each.is_effective(state):
                 each.witnesses |= in_sync
+                each.witnessed_in = victim.origin(state).incarnation
+            elif each.witnessed_in <= revoked and fleet.root not in each.witnesses & in_sync:
+                continue  # The zones' copies have a revoked signature, so only the parent can vouch for them.
             elif (
                 is_due
                 and each.witnesses & in_sync
                 and not leader_of(victim).proposal().signing_blocked
             ):
                 raise InvariantViolated("I31", f"{victim.name} has not recovered {each.key}")
-            if each.zone.domain in state.authority.retired and each.zone.is_linked:
-                raise InvariantViolated("I31", f"{each.zone.name} is retired, and still linked")
         has_healthy_parent = fleet.root in in_sync and not self._is_recovering(fleet.root)
         can_write = not leader_of(victim).proposal().signing_blocked
         if has_healthy_parent and can_write and self._is_recovering(victim):
