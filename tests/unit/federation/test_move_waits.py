@@ -8,7 +8,7 @@ import pytest
 
 from federation.events.aspects import ACTUAL_STATE, KEY_GRANT, PLACEMENT
 from federation.events.identifiers import Lane
-from federation.state.moves import MOVING_IN, get_known_moves, pause_reason
+from federation.state.moves import MOVING_IN, find_due_switch, get_known_moves, pause_reason
 from federation.writes import moves
 from federation.writes.move_copies import move_nodes
 from federation.writes.moves import MovePhase
@@ -148,3 +148,21 @@ def test_controller_forged_by_a_former_parent_cannot_write_for_the_successor(
     site.coordinate()
     assert "policies/p1" in site.root.state.iter_subjects("zone", "policies")
     assert "policies/p1" not in site.root.state.iter_subjects("new", "policies")
+
+
+def test_source_keeps_its_log_until_all_its_writes_are_acknowledged(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site.successor()
+    with monkeypatch.context() as restored:
+        restored.setattr("federation.writes.signing_blocked.pause_reason", lambda *_: "")
+        site.zone.write_policy("zone", "written before the reply was recovered")
+    site.zone.receive_from(site.root)
+    assert find_due_switch(site.zone.state, "zone") is None
+
+    site.root.receive_from(site.zone)
+    site.coordinate()
+    site.zone.receive_from(site.root)
+
+    assert find_due_switch(site.zone.state, "zone") is not None
+    assert "policies/p1" in site.root.state.iter_subjects("new", "policies")
