@@ -292,7 +292,7 @@ def _publish(proposal: Proposal, move: DomainMove) -> None:
 
 
 def _list_record_domains(state: FederationState, move: DomainMove) -> list[str]:
-    """Returns the known domains whose controllers must learn the move's current phase."""
+    """Returns the domains whose controllers must learn the move's current phase."""
     phase, tree = MovePhase(move.phase), state.authority
     domains = [move.source]
     if phase in COPYING_PHASES:
@@ -302,7 +302,9 @@ def _list_record_domains(state: FederationState, move: DomainMove) -> list[str]:
     return [
         domain
         for domain in domains
-        if tree.get_path(domain) and tree.controllers_on_path(domain)[0] != state.controller
+        # A record can outlast its domain's declaration, and must still be updated for the move to end.
+        if (tree.get_path(domain) or _list_records(state, move, domain))
+        and state.controller not in tree.controllers_on_path(domain)[:1]
     ]
 
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from federation.events.aspects import ACTUAL_STATE
 from federation.events.codec import stream_from_message
+from federation.events.identifiers import StreamId
 from federation.events.incarnations import is_valid_incarnation
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2
@@ -63,6 +64,8 @@ class Backups:
         self._given_up: Counter[tuple[str, int, bytes]] = Counter()
         #: The children whose versions have replaced each of those.
         self._adopted_from: defaultdict[tuple[str, int, bytes], set[str]] = defaultdict(set)
+        #: The highest sequence number that each controller had of each stream before its restores.
+        self.held_before: Counter[tuple[str, StreamId]] = Counter()
         self._last_planned: Controller | None = None
 
     def plan(self, first_ms: int, last_ms: int, *, is_announced: bool) -> None:
@@ -152,6 +155,9 @@ class Backups:
             if replica.alive:
                 replica.crash()
         requests = controller.log.list_requests()
+        for run in (run for commit in controller.log.commits for run in commit.runs):
+            place = controller.name, stream_from_message(run.stream)
+            self.held_before[place] = max(self.held_before[place], run.seal.sequence)
         controller.log.restore(backup.log)
         history.destroyed |= {
             (each, controller.name) for each in requests - controller.log.list_requests()

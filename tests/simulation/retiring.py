@@ -74,7 +74,12 @@ class Retiring:
             for run in parent.parse(data).runs:
                 stream = stream_from_message(run.stream)
                 writer = self._fleet.by_name[stream.origin.controller]
-                if child in (writer, *self._above(writer)):
+                # A restored parent gets back from upstream what it had accepted before the retirement.
+                is_recovered = (
+                    parent.parent is not None
+                    and run.seal.sequence <= self._fleet.backups.held_before[parent.name, stream]
+                )
+                if child in (writer, *self._above(writer)) and not is_recovered:
                     _fail(f"{parent.name} took {stream} after {child.domain} was retired")
 
     def _above(self, controller: Controller) -> list[Controller]:

@@ -8,12 +8,19 @@ import pytest
 
 from federation.events.aspects import ACTUAL_STATE, KEY_GRANT, PLACEMENT
 from federation.events.identifiers import Lane
-from federation.state.moves import MOVING_IN, find_due_switch, get_known_moves, pause_reason
+from federation.state.moves import (
+    MOVING_IN,
+    find_due_switch,
+    get_known_moves,
+    move_key,
+    pause_reason,
+)
 from federation.writes import moves
 from federation.writes.move_copies import move_nodes
 from federation.writes.moves import MovePhase
 from souverix.internal.v1.facts_pb2 import KeyGrant, Placement
 from souverix.internal.v1.moves_pb2 import DomainMove, MoveReply, ParentOffer
+from souverix.v1.move_pb2 import MOVE_PHASE_ORDERED
 from souverix.v1.node_pb2 import ActualState
 from tests.components import running_app
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
@@ -166,3 +173,21 @@ def test_source_keeps_its_log_until_all_its_writes_are_acknowledged(
 
     assert find_due_switch(site.zone.state, "zone") is not None
     assert "policies/p1" in site.root.state.iter_subjects("new", "policies")
+
+
+def test_move_can_be_cancelled_although_its_source_is_no_longer_declared() -> None:
+    root = root_controller()
+    move = DomainMove(
+        domain="zone",
+        source="zone",
+        parent=ROOT,
+        successor="new",
+        coordinator=root.name,
+        phase=MOVE_PHASE_ORDERED,
+        principal="user:test",
+    )
+    root.submit(lambda p: p.write(*move_key("zone", move), move, principal=move.principal))
+
+    root.submit(lambda p: moves.advance(p, move, moves.MoveTrigger.CANCEL))
+
+    assert [MovePhase(each.phase) for each in get_known_moves(root.state)] == [MovePhase.CANCELLED]
