@@ -324,10 +324,9 @@ def find_lost_arrival(state: FederationState, subject: str) -> Write[facts_pb2.P
     domains = state.domains_of_subject.get(subject, ())
     for old_domain, move in former_placements(state, state.controller, subject):
         placement = move.body()
-        if (
-            placement.domain not in state.authority.records
-            or placement.moved_from_domain != old_domain
-        ):
+        is_declared = state.authority.get_record(placement.domain) is not None
+        home = placement.domain if is_declared else old_domain
+        if home not in state.authority.records or placement.moved_from_domain != old_domain:
             continue
         for domain in domains:
             other = state.winner(Key(domain, subject, PLACEMENT))
@@ -378,6 +377,24 @@ def repeat_arrival(
     )
     for domain in (new_domain, old_domain):
         write(domain, subject, PLACEMENT, placement, unconfirmed=move.unconfirmed)
+
+
+def undo_move(proposal: Proposal, move: Write[facts_pb2.Placement]) -> None:
+    """Returns a node to its old domain, because the new domain of a move from `find_lost_arrival` was lost entirely.
+
+    The node gets its old epoch. If the new domain is recovered after all, `finish_partial_moves` completes the move.
+    """
+    moved = move.body()
+    placement = facts_pb2.Placement(
+        domain=moved.moved_from_domain,
+        epoch=moved.epoch - 1,
+        moved_from_domain=moved.domain,
+        chain_id=moved.chain_id,
+        reason=f"domain {moved.domain} was lost in a restore",
+    )
+    placement.time.FromMilliseconds(proposal.wall_ms)
+    principal = f"controller:{proposal.identity.controller}"
+    proposal.write(placement.domain, move.subject, PLACEMENT, placement, principal=principal)
 
 
 def is_fully_processed(state: FederationState, domain: str) -> bool:

@@ -15,6 +15,7 @@ from federation.errors import InvalidWrite
 from federation.events.chain import is_collapsed
 from federation.events.codec import Write
 from federation.events.identifiers import Origin, StreamId
+from federation.events.incarnations import FIRST_INCARNATION, get_generation
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED
 from federation.rules.restrictions import STREAM_SEALED
 from federation.state.state import FederationState
@@ -139,7 +140,9 @@ def check_received_run(
         # The peer is returning local events after a rollback, and their key grant has not arrived yet.
         return RunDecision(Receipt.KEY_AWAITED, run)
     if not verified and _is_outside_peer_subtree(peer, stream.origin.controller, writer, state):
-        if peer not in state.authority.controllers_on_path(stream.domain):
+        known_generations = (FIRST_INCARNATION, *keys.list_generations(stream.origin.controller))
+        is_grant_missing = get_generation(stream.origin.incarnation) not in known_generations
+        if is_grant_missing or peer not in state.authority.controllers_on_path(stream.domain):
             return RunDecision(Receipt.KEY_AWAITED, run)
         return RunDecision(Receipt.QUARANTINED, run, "KEY_UNKNOWN")
     if verification.writes is None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from controller.fleet.assignment.membership import repeat_lost_arrival
 from federation.events.aspects import CONFLICT
 from federation.events.identifiers import Aspect
 from federation.state.applied import AppliedCommit
@@ -23,6 +24,7 @@ from federation.writes.pending_records import (
     pending_confirmations,
     write_confirmations,
 )
+from federation.writes.placement import find_lost_arrival, find_partial_moves, finish_partial_moves
 from federation.writes.proposal import Proposal
 from federation.writes.repair import reappend_masked
 from federation.writes.transfers import (
@@ -70,6 +72,10 @@ def perform(replica: Replica, applied: AppliedCommit | None) -> None:
         replica.submit(write_withdrawals, _ignore)
     if find_pending_collisions(state, "nodes/twin"):
         replica.submit(partial(record_collisions, subject="nodes/twin"), _ignore)
+    if find_partial_moves(state, state.controller, "nodes/twin"):
+        replica.submit(partial(finish_partial_moves, subject="nodes/twin"), _ignore)
+    elif find_lost_arrival(state, "nodes/twin"):
+        replica.submit(partial(repeat_lost_arrival, subject="nodes/twin"), _ignore)
     replica.controller.fleet.reconcile(replica, applied)
 
 

@@ -15,7 +15,7 @@ from federation.state.name_collisions import is_blocked_by_collision
 from federation.state.state import FederationState
 from federation.writes.pending_records import conflicts_to_record
 from tests.simulation.digests import check_peers_verify
-from tests.simulation.fleet import Controller, Fleet
+from tests.simulation.fleet import Controller, Fleet, leader_of
 from tests.simulation.history import SHARED_IDS, Tenure, get_execution, identify
 from tests.simulation.keys import ROOT, VERIFIER
 from tests.simulation.losses import check_losses, is_reported, iter_writes, list_reports
@@ -147,11 +147,12 @@ def _list_syncing_children(fleet: Fleet) -> list[Controller]:
 
 def _needs_operator(fleet: Fleet, child: Controller) -> bool:
     """Returns whether a link waits for a grant or a confirmation, which nobody gives in a retired subtree."""
-    return any(
+    ends = _path(fleet, child)[:2]
+    return any(leader_of(each).proposal().signing_blocked for each in ends) or any(
         state.authority.get_path(child.domain) is None
         or state.blocked
         or state.validity.restrictions.list_deferred()
-        for state in map(_state, _path(fleet, child)[:2])
+        for state in map(_state, ends)
     )
 
 

@@ -162,7 +162,7 @@ class Namesakes:
         for declared in self._declared:
             if declared.by.name in states:
                 self._check_reach(declared, states)
-        _check_node_owner(root)
+        _check_node_owner(root, partial(self._may_be_partial, root))
 
     def _check_reach(self, declared: Declared, states: Mapping[str, FederationState]) -> None:
         at, path = declared
@@ -183,11 +183,21 @@ class Namesakes:
                 _fail(f"{'/'.join(path)} does not reach {above.name}, and no clash is recorded")
             at = above
 
+    def _may_be_partial(self, state: FederationState, domain: str) -> bool:
+        """Returns whether a restore or a revocation can have removed one of the node's two lanes. I16 checks that."""
+        return any(
+            write.origin.controller in self._fleet.history.forgetful
+            for aspect in (NODE_SPEC, PLACEMENT, EXISTENCE)
+            for write in state.siblings(Key(domain, NODE, aspect))
+        )
+
     def _check_own_node(self, state: FederationState) -> None:
         own = self._fleet.by_name[state.controller].domain
         if state.winner(Key(own, NODE, PLACEMENT)) is not None:
             home = find_node_placement(state, NODE)
-            spec = NODE_SPEC.require(state, home.domain, NODE) if home else None
+            spec = NODE_SPEC.read(state, home.domain, NODE) if home else None
+            if spec is None and home and self._may_be_partial(state, home.domain):
+                return
             # A moved site's node keeps the name of the controller that created it.
             names = {state.controller, self._fleet.by_name[state.controller].predecessor}
             if spec is None or spec.display_name not in names:
@@ -210,7 +220,7 @@ def _check_meanings(state: FederationState) -> None:
             _fail(f"{state.controller} holds back {stream}: {state.streams[stream].waiting_reason}")
 
 
-def _check_node_owner(root: FederationState) -> None:
+def _check_node_owner(root: FederationState, may_be_partial: Callable[[str], bool]) -> None:
     """Each node keeps the name of its creator, so the check needs no chains of moves."""
     places: dict[str, set[str]] = {}
     visible = set()
@@ -218,6 +228,8 @@ def _check_node_owner(root: FederationState) -> None:
         is_partial = not all(root.siblings(Key(domain, NODE, a)) for a in (NODE_SPEC, PLACEMENT))
         if is_partial and domain in root.authority.retired:
             continue  # The retirement has cut off one of the two lanes.
+        if is_partial and may_be_partial(domain):
+            return  # Without its name, this check cannot tell the nodes apart.
         spec = NODE_SPEC.require(root, domain, NODE)
         places.setdefault(spec.display_name, set()).add(domain)
         if PLACEMENT.require(root, domain, NODE).domain == domain:

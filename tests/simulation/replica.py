@@ -427,6 +427,10 @@ class Replica:
 
     def _tell(self, applied: AppliedCommit) -> None:
         for stream, reason in applied.quarantined:
+            if reason == "CHAIN_CONFLICT" and any(
+                forked == stream for forked, _ in self.controller.fleet.history.rewritten
+            ):
+                continue  # The stream has really forked, and its revocation names the other version.
             if reason not in EXPECTED and stream.domain not in SHARED_IDS:
                 forged = stream in self.controller.fleet.history.forged
                 raise InvariantViolated(

@@ -4,19 +4,23 @@ from __future__ import annotations
 
 from functools import partial
 
-from federation.events.aspects import EXISTENCE, NODE_SPEC, POLICY, STREAM_SEALED
+from controller.fleet.state_view import find_node_placement
+from federation.events.aspects import EXISTENCE, NODE_SPEC, PLACEMENT, POLICY, STREAM_SEALED
 from federation.events.identifiers import Key
 from federation.state.retirement import retirement_key
+from federation.writes.domains import DomainDeclaration, declare_domain
+from federation.writes.placement import move_node
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import decide_revocation
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import authority_pb2, node_pb2, policy_pb2
+from souverix.v1 import authority_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.simulation import invariants
 from tests.simulation.attention import PRINCIPAL, follow_attention_items, grant_key
 from tests.simulation.duties import write_declaration
 from tests.simulation.faults import Faults
 from tests.simulation.fleet import Controller, Fleet, leader_of
 from tests.simulation.losses import list_reports
+from tests.simulation.namesakes import NODE
 from tests.simulation.network import DOWN, UP
 from tests.simulation.replica import Decide
 from tests.simulation.run import come_to_rest
@@ -24,8 +28,6 @@ from tests.simulation.world import World
 
 #: Time in which connected controllers get in sync, also over slow links.
 STEP_MS = 4_000
-
-NODE = "nodes/kiosk"
 
 
 class Story:
@@ -192,3 +194,27 @@ def test_writes_that_wait_for_a_grant_in_a_retired_domain_are_reported() -> None
     )
 
     assert NODE in {event.subject for each in list_reports(story.fleet) for event in each.events}
+
+
+def test_a_node_returns_if_a_rollback_loses_the_domain_that_it_was_moved_to() -> None:
+    story = Story()
+    root, home = story.root, story.region.domain
+    lab = DomainDeclaration(
+        domain="lab",
+        spec=domain_pb2.DomainSpec(parent=root.domain),
+        master_of_record=root.name,
+        level=authority_pb2.AUTHORITY_LEVEL_LOCAL,
+    )
+    first = facts_pb2.Placement(domain=home, epoch=1)
+    story.submit(root, lambda p: p.write(home, NODE, PLACEMENT, first, principal=PRINCIPAL))
+    story.back_up(root)
+    story.submit(
+        root, lambda p: declare_domain(partial(p.write, principal=PRINCIPAL), lab, (1,), p.wall_ms)
+    )
+    story.submit(root, lambda p: move_node(p, NODE, home, "lab", principal=PRINCIPAL))
+    story.roll_back(root)
+    story.recover()
+
+    placement = find_node_placement(leader_of(story.region).state, NODE)
+    assert placement is not None
+    assert (placement.domain, placement.epoch) == (home, 1)
