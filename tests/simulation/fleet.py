@@ -296,6 +296,11 @@ class Controller:
         if above is None or not link.is_clear or not self.fleet.may_connect(self):
             self.dial_soon()
             return
+        if self.predecessor and not any(
+            end.state.authority.get_record(self.domain) for end in (leader, above)
+        ):
+            self.dial_soon()  # The parent cannot authenticate the successor, which has no grant to present.
+            return
         connection = Connection(self.fleet.world, link)
         keep_open = self.keep_open or self.fleet.healed
         ends = [
