@@ -315,7 +315,10 @@ class Moving:
             _fail(f"{self._coordinator.name} has forgotten the move")
         remaining = [each for each in known if MovePhase(each.phase) != MovePhase.CANCELLED]
         if not remaining:
-            if known and not (self._is_cancelled_by_user or history.faults & DISRUPTIVE):
+            has_children = bool(state.authority.list_children(self._source.domain))
+            if known and not (
+                self._is_cancelled_by_user or has_children or history.faults & DISRUPTIVE
+            ):
                 _fail("the move has stalled without a cause")
             self._check_source_resumes(state)
             return False
