@@ -79,7 +79,8 @@ class Checks:
         state, in_sync = leader_of(victim).state, set(filter(self._is_in_sync, fleet.peers))
         revoked = state.validity.restrictions.revoked_incarnation(victim.name)
         for each in self._list_valid(state):
-            if each.zone.domain in state.authority.retired and each.zone.is_linked:
+            is_linked = each.zone in fleet.zones and each.zone.is_linked
+            if is_linked and each.zone.domain in state.authority.retired:
                 raise InvariantViolated("I31", f"{each.zone.name} is retired, and still linked")
             # A revocation waits until its domain is admitted. Nothing of that domain is accepted meanwhile.
             is_due = each.key.aspect == RETIREMENT or each.zone.domain in state.authority.records
