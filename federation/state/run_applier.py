@@ -41,8 +41,8 @@ class MergeFunctions(NamedTuple):
 class RunApplier:
     """Checks and applies received runs.
 
-    The streams of the local `controller` skip the acceptance checks, because their events were validated when they were
-    written. Methods that can block return the reason, or an empty string on success.
+    The streams of the local `controller` skip most acceptance checks, because their events were validated when they
+    were written. Methods that can block return the reason, or an empty string on success.
     """
 
     controller: str
@@ -78,7 +78,7 @@ class RunApplier:
             self.quarantined.discard(stream)
         while waiting:
             reason = self._apply_run(stream, state, waiting[0], applied_commit, merges)
-            if reason == "DOMAIN_UNKNOWN" and self._adopt_later_declaration(stream, state):
+            if reason in PENDING_REASONS and self._adopt_later_declaration(stream, state):
                 applied_commit.record_authority_change(stream.domain)
                 continue
             if stream in self.voided.streams:
@@ -111,26 +111,38 @@ class RunApplier:
         For example, the root writes a policy in a zone, a revocation voids the zone's declaration by its region, and
         the root declares the zone again. The policy and the declaration would otherwise wait for each other.
         """
-        keys, tree = self.keys, self.authority
-        if stream.lane is not Lane.CONTROL or tree.get_record(stream.domain) is not None:
+        if stream.lane is not Lane.CONTROL or self.authority.get_record(stream.domain) is not None:
             return False
         limit = self.validity.limit(stream)
         events = ((run, write) for run in state.waiting for write in run.writes if write)
-        for run, write in islice(events, MAX_LOOKAHEAD_EVENTS):
-            if write.aspect != AUTHORITY or write.term:
-                continue
-            if (
-                (limit is not None and write.sequence > limit.last)
-                or any(each.discards for each in self.validity.restrictions.decisions(stream))
-                or check_run(
-                    stream, run.seal, write, write.sequence, keys, tree, verified=run.verified
-                )
-                or check_event(stream, write, run.seal, keys, tree)
-            ):
-                return False
-            tree.put(write.body())
-            return True
-        return False
+        declarations = [
+            (run, write)
+            for run, write in islice(events, MAX_LOOKAHEAD_EVENTS)
+            if write.aspect == AUTHORITY
+            and not write.term
+            and (limit is None or write.sequence <= limit.last)
+        ]
+        is_discarded = any(each.discards for each in self.validity.restrictions.decisions(stream))
+        if not declarations or is_discarded or self._check_declaration(stream, *declarations[-1]):
+            return False
+        self.authority.put(declarations[-1][1].body())
+        return True
+
+    def _check_declaration(self, stream: StreamId, run: ReceivedRun, write: Write) -> str:
+        """Checks an authority record of an unknown domain. Returns a rejection reason, or an empty string."""
+        keys, tree, seal = self.keys, self.authority, run.seal
+        reason = check_run(stream, seal, write, write.sequence, keys, tree, verified=run.verified)
+        return reason or check_event(stream, write, seal, keys, tree)
+
+    def _check_own_record(self, stream: StreamId, run: ReceivedRun, write: Write) -> str:
+        """Returns why a local authority record must wait, or an empty string.
+
+        If a revocation has voided its key or its term, it would create a domain that no other controller has.
+        """
+        if self.authority.get_record(stream.domain) or not self.keys.find_domain(self.controller):
+            return ""
+        reason = self._check_declaration(stream, run, write)
+        return reason if reason in PENDING_REASONS else ""
 
     def _apply_run(
         self,
@@ -179,6 +191,10 @@ class RunApplier:
                     reason = check_event(stream, write, run.seal, self.keys, self.authority)
                     if reason:
                         return reason
+                elif write.aspect == AUTHORITY and (
+                    reason := self._check_own_record(stream, run, write)
+                ):
+                    return reason
                 state.applied += 1
                 merges.single(stream, write, applied_commit)
             state.applied = end_sequence

@@ -173,7 +173,10 @@ def _check_level(fleet: Fleet, states: dict[str, FederationState]) -> None:
             limit = states[controller.name].limit(stream)
             due = held.received if limit is None else min(held.received, limit.last)
             if held.applied != due and not is_blocked_by_collision(states[controller.name], stream):
-                if states[controller.name].voided.streams.get(stream, 0) >= due:
+                # If the domain's declaration was void before it got here, only other controllers know why.
+                state = states[controller.name]
+                reporters = [state] if state.authority.get_path(stream.domain) else states.values()
+                if any(each.voided.streams.get(stream, 0) >= due for each in reporters):
                     continue  # The events depend on a voided grant, and I16 requires their report.
                 forged = stream in fleet.history.forged
                 _fail(

@@ -67,7 +67,8 @@ def _check_needless_conflicts(fleet: Fleet) -> None:
         # If two controllers have executed a request, a writer may have seen only one of the executions.
         current = {name for name in names if executions[name] == 1}
         for name in current & history.since_repair:
-            if returned := current & history.replaced[name]:
+            # A repeated half of a move has the identity of the record that it replaces.
+            if returned := current & history.replaced[name] - {name}:
                 raise InvariantViolated(
                     "I16", f"{name} conflicts with {returned}, which it had replaced"
                 )

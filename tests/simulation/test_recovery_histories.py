@@ -77,6 +77,22 @@ class Story:
         self.wait()
         assert leader_of(at).state.validity.restrictions.revoked_incarnation(child.name)
 
+    def declare(self, at: Controller, domain: str) -> None:
+        declaration = DomainDeclaration(
+            domain=domain,
+            spec=domain_pb2.DomainSpec(parent=at.domain),
+            master_of_record=at.name,
+            level=authority_pb2.AUTHORITY_LEVEL_LOCAL,
+        )
+
+        def decide(proposal: Proposal) -> None:
+            term = proposal.state.authority.get_term(at.domain)
+            declare_domain(
+                partial(proposal.write, principal=PRINCIPAL), declaration, term, proposal.wall_ms
+            )
+
+        self.submit(at, decide)
+
     def back_up(self, *controllers: Controller) -> None:
         self._backups |= {each: self.fleet.backups.take(each) for each in controllers}
 
@@ -199,18 +215,10 @@ def test_writes_that_wait_for_a_grant_in_a_retired_domain_are_reported() -> None
 def test_a_node_returns_if_a_rollback_loses_the_domain_that_it_was_moved_to() -> None:
     story = Story()
     root, home = story.root, story.region.domain
-    lab = DomainDeclaration(
-        domain="lab",
-        spec=domain_pb2.DomainSpec(parent=root.domain),
-        master_of_record=root.name,
-        level=authority_pb2.AUTHORITY_LEVEL_LOCAL,
-    )
     first = facts_pb2.Placement(domain=home, epoch=1)
     story.submit(root, lambda p: p.write(home, NODE, PLACEMENT, first, principal=PRINCIPAL))
     story.back_up(root)
-    story.submit(
-        root, lambda p: declare_domain(partial(p.write, principal=PRINCIPAL), lab, (1,), p.wall_ms)
-    )
+    story.declare(root, "lab")
     story.submit(root, lambda p: move_node(p, NODE, home, "lab", principal=PRINCIPAL))
     story.roll_back(root)
     story.recover()
@@ -218,3 +226,16 @@ def test_a_node_returns_if_a_rollback_loses_the_domain_that_it_was_moved_to() ->
     placement = find_node_placement(leader_of(story.region).state, NODE)
     assert placement is not None
     assert (placement.domain, placement.epoch) == (home, 1)
+
+
+def test_a_domain_that_was_declared_with_a_voided_key_is_void_for_its_writer_too() -> None:
+    story = Story()
+    root, region, zone = story.fleet.controllers
+    story.disconnect(region)
+    story.replace(region, zone)
+    story.declare(zone, "lab")
+    story.replace(root, region)
+    story.recover()
+
+    assert leader_of(zone).state.authority.get_record("lab") is None
+    assert "lab" in {report.domain for report in list_reports(story.fleet)}
