@@ -13,7 +13,7 @@ from typing import Any
 
 from federation.events.chain import hash_run_prefix, is_same_history, matches_seal
 from federation.events.codec import stream_from_message, stream_to_message
-from federation.events.identifiers import StreamId
+from federation.events.identifiers import Lane, StreamId
 from federation.state.state import FederationState
 from federation.sync.fork_search import (
     ForkResult,
@@ -72,8 +72,7 @@ class BundleForkDetector:
     def __init__(self, scope: LinkScope, incarnation: str) -> None:
         #: The stream forks that the peer, a child, must drop.
         self.rejected: dict[StreamId, RejectedVersion] = {}
-        #: True if a parent's manifest contradicts a local stream. If this volume cannot repair that, a full bundle can.
-        self.contradicts_parent = False
+        self._contradicts_parent = False
         self._scope = scope
         self._state = scope.state
         self._incarnation = incarnation
@@ -100,7 +99,8 @@ class BundleForkDetector:
                 state, stream, scope.peer, peer_is_parent=self._peer_is_parent
             ) or get_revoked_end(state, stream)
             # After a rollback, this controller may not know a domain in which it has written.
-            is_in_scope = scope.is_unambiguous if self._peer_is_parent else scope.is_shared
+            may_be_unknown = self._peer_is_parent or self._is_current(stream)
+            is_in_scope = scope.is_unambiguous if may_be_unknown else scope.is_shared
             if not (is_local_decision and is_in_scope(stream.domain)) or (
                 yield from has_position(state, head)
             ):
@@ -110,7 +110,7 @@ class BundleForkDetector:
             else:
                 self._heads[stream] = head
             if self._peer_is_parent and head.sequence <= state.received(stream):
-                self.contradicts_parent |= state.limit(stream) is None
+                self._contradicts_parent |= state.limit(stream) is None
 
     @property
     def lost_incarnation(self) -> str:
@@ -232,8 +232,24 @@ class BundleForkDetector:
             self._is_current(stream) or head.sequence <= self._state.received(stream)
             for stream, head in self._heads.items()
             if stream not in self.rejected
+            and self._scope.is_shared(stream.domain)
             and self._state.limit(stream) is None
             and not self._state.has_lost_generation(stream.origin)
+        )
+
+    @property
+    def is_incomplete(self) -> bool:
+        """Whether the volume can be imported, but the manifest shows a difference that only a full bundle repairs.
+
+        Either a parent contradicts a local stream, or a child has upstream control events that a restore has lost.
+        """
+        if self._peer_is_parent:
+            return self._contradicts_parent
+        return any(
+            stream.lane is Lane.CONTROL
+            and self._state.limit(stream) is None
+            and self._scope.is_shared(stream.domain)
+            for stream in self._heads.keys() - self._versions.keys()
         )
 
     def _reject(self, head: PeerPosition, last_sequence: int) -> None:

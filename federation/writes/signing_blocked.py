@@ -58,7 +58,7 @@ def check_signing_key(state: FederationState, origin: Origin, domain: str, key_i
     has_grant = bool(keys.list_granted_domains(origin.controller))
     if has_grant and not keys.has_key(origin.controller, key_id):
         return KEY_UNKNOWN
-    if is_restored(origin.incarnation) and state.has_lost_generation(origin):
+    if is_in_lost_generation(state, origin):
         # The key from the backup was revoked, so a stream that starts with its signature could never be replicated.
         return KEY_NOT_VALID
     if not has_grant:
@@ -68,6 +68,11 @@ def check_signing_key(state: FederationState, origin: Origin, domain: str, key_i
     return keys.check_entitlement(
         stream, domain, next_sequence, next_sequence, key_id, state.authority
     )
+
+
+def is_in_lost_generation(state: FederationState, origin: Origin) -> bool:
+    """Returns whether this controller was restored to a time before the grant of its current key generation."""
+    return is_restored(origin.incarnation) and state.has_lost_generation(origin)
 
 
 def signing_blocked_error(why: str) -> SigningKeyNotActive:

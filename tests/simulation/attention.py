@@ -18,6 +18,7 @@ from federation.events.codec import stream_from_message
 from federation.writes.domains import retire_domain
 from federation.writes.moves import MoveTrigger, advance, close_writers, coordinated_moves
 from federation.writes.proposal import Proposal
+from federation.writes.signing_blocked import is_in_lost_generation
 from federation.writes.stream_revocation import build_key_grant, decide_revocation
 from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import facts_pb2
@@ -73,7 +74,12 @@ def _iter_actions(fleet: Fleet) -> Iterator[Action]:
         )
         if each.predecessor and each.domain not in leader_of(parent).state.authority.records:
             continue  # The parent rejects a replacement token for an unknown domain.
-        if needs_replacement or leader_of(each).proposal().signing_blocked in INACTIVE_KEY_REASONS:
+        if is_in_lost_generation(leader_of(each).state, leader_of(each).identity.origin):
+            command = partial(_rebuild, child=each)
+            yield from _ask_parent(parent, each.domain, f"rebuilds {each.name}", command)
+        elif (
+            needs_replacement or leader_of(each).proposal().signing_blocked in INACTIVE_KEY_REASONS
+        ):
             command = partial(grant_key, child=each)
             yield from _ask_parent(parent, each.domain, f"grants {each.name} a key", command)
     for each in members:

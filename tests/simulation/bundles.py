@@ -264,7 +264,7 @@ def _import(at: Replica, bundle: Bundle) -> Generator[list[Decide], list[Any], s
     positions = clamp_peer_positions(manifest.held, state)
     positions |= resend_after
     ledger.record_import(manifest, positions, 0, None, forks.rejected.values())
-    if forks.contradicts_parent:
+    if forks.is_incomplete:
         ledger.record_incomplete_bundle(sender.name, 0)
     return ""
 

@@ -215,7 +215,7 @@ def _check_meanings(state: FederationState) -> None:
         for meant in (*said, *(write.body().reported_version for write in reports)):
             if meant != _name_of(state, domain):
                 _fail(f"{state.controller} has a value of {meant} in {_name_of(state, domain)}")
-    for stream in state.blocked:
+    for stream in state.blocked - state.voided.streams.keys():
         if stream.domain in SHARED_IDS and not is_blocked_by_collision(state, stream):
             _fail(f"{state.controller} holds back {stream}: {state.streams[stream].waiting_reason}")
 

@@ -77,16 +77,16 @@ class Story:
         self.wait()
         assert leader_of(at).state.validity.restrictions.revoked_incarnation(child.name)
 
-    def declare(self, at: Controller, domain: str) -> None:
+    def declare(self, at: Controller, domain: str, parent: str) -> None:
         declaration = DomainDeclaration(
             domain=domain,
-            spec=domain_pb2.DomainSpec(parent=at.domain),
+            spec=domain_pb2.DomainSpec(parent=parent),
             master_of_record=at.name,
             level=authority_pb2.AUTHORITY_LEVEL_LOCAL,
         )
 
         def decide(proposal: Proposal) -> None:
-            term = proposal.state.authority.get_term(at.domain)
+            term = proposal.state.authority.get_term(parent)
             declare_domain(
                 partial(proposal.write, principal=PRINCIPAL), declaration, term, proposal.wall_ms
             )
@@ -218,7 +218,7 @@ def test_a_node_returns_if_a_rollback_loses_the_domain_that_it_was_moved_to() ->
     first = facts_pb2.Placement(domain=home, epoch=1)
     story.submit(root, lambda p: p.write(home, NODE, PLACEMENT, first, principal=PRINCIPAL))
     story.back_up(root)
-    story.declare(root, "lab")
+    story.declare(root, "lab", root.domain)
     story.submit(root, lambda p: move_node(p, NODE, home, "lab", principal=PRINCIPAL))
     story.roll_back(root)
     story.recover()
@@ -233,9 +233,31 @@ def test_a_domain_that_was_declared_with_a_voided_key_is_void_for_its_writer_too
     root, region, zone = story.fleet.controllers
     story.disconnect(region)
     story.replace(region, zone)
-    story.declare(zone, "lab")
+    story.declare(zone, "lab", zone.domain)
     story.replace(root, region)
     story.recover()
 
     assert leader_of(zone).state.authority.get_record("lab") is None
     assert "lab" in {report.domain for report in list_reports(story.fleet)}
+
+
+def test_a_bundle_reveals_a_rollback_that_has_lost_only_a_new_domain() -> None:
+    story = Story(1)
+    root = story.root
+    story.back_up(root)
+    story.declare(root, "lab", story.region.domain)
+    story.roll_back(root)
+    story.recover()
+
+    assert "lab" in leader_of(root).state.authority.records
+
+
+def test_an_air_gapped_zone_returns_the_revocation_for_which_it_rejects_its_parent() -> None:
+    story = Story(2)
+    root, region = story.root, story.region
+    story.back_up(root, region)
+    story.replace(root, region)
+    story.roll_back(root, region)
+    story.recover()
+
+    assert leader_of(root).state.validity.restrictions.revoked_incarnation(region.name)

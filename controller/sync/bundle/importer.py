@@ -173,7 +173,7 @@ class BundleImporter:
         self._rejected_forks: dict[StreamId, bundle_pb2.RejectedVersion] = {}
         self._resend_after: dict[StreamId, int] = {}
         self._skipped_streams: set[StreamId] = set()
-        self._contradicts_parent = False
+        self._is_incomplete = False
         #: The returned streams whose signing key was unknown when the current pass reached them.
         self._streams_awaiting_keys: set[StreamId] = set()
         self._replica = replica
@@ -409,7 +409,7 @@ class BundleImporter:
             if unresolved := fork_detector.unresolved:
                 await self._record_incomplete(peer, unresolved)
                 raise _build_run_error(RunStatus.ROLLBACK, peer, unresolved[0])
-            self._contradicts_parent = fork_detector.contradicts_parent
+            self._is_incomplete = fork_detector.is_incomplete
             self._resend_after = fork_detector.resend_after
             self._rejected_forks, self._skipped_streams = (
                 fork_detector.rejected,
@@ -653,7 +653,7 @@ class BundleImporter:
             self._wanted_feeds,
             self._rejected_forks.values(),
         )
-        if self._contradicts_parent:
+        if self._is_incomplete:
             await asyncio.to_thread(
                 self._ledger.record_incomplete_bundle, manifest.exporter, self._now_ms
             )

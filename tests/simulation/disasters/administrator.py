@@ -120,15 +120,15 @@ class Administrator:
             if not recovery.is_recovering(state, proposal.identity):
                 return
             undone = {each.zone for each in self.withdrawals if each.is_undone(state)}
-            self.reviewed = set(state.authority.records)
-            self.reviewed_incarnation = proposal.identity.incarnation
+            members = set(state.authority.records)
             for zone in self._fleet.zones:
-                if zone in undone | self._fleet.stolen and zone.domain in self.reviewed:
+                if zone in undone | self._fleet.stolen and zone.domain in members:
                     self._retire(proposal, zone)
                     if self._world.happens(0.5):
                         self._seal(proposal, zone, restored)
             self._world.trace("the membership is confirmed")
             confirm_membership(proposal)
+            self.reviewed, self.reviewed_incarnation = members, proposal.identity.incarnation
 
         self._submit(self._fleet.victim, decide)
 

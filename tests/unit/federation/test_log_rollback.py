@@ -450,7 +450,7 @@ def test_a_parents_manifest_reveals_a_fork_without_any_events(
         scope = LinkScope(region.state, "region-a", region.name, PeerRole.PARENT, root.name, ROOT)
         detector = BundleForkDetector(scope, region.identity.incarnation)
         read_on(detector.start(stream_positions(root.state, lambda _: True), ()), region.read)
-        return detector.contradicts_parent
+        return detector.is_incomplete
 
     connected(region, root)
     end = forget(region, "v1")

@@ -12,7 +12,7 @@ from controller.fleet.recovery import PREVIEW_COMMAND
 from controller.sync.pending_grants import admit_command, find_lost_children
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, KEY_UNKNOWN, OUT_OF_SCOPE
 from federation.sync.grants import Grant
-from federation.writes.signing_blocked import signing_blocked_error
+from federation.writes.signing_blocked import is_in_lost_generation, signing_blocked_error
 from souverix.v1 import attention_pb2
 
 #: The reasons for blocked writes that a new key grant resolves.
@@ -95,7 +95,9 @@ def probe_signing_key(context: ProbeContext) -> Iterator[Condition]:
         return
     message, next_step = str(signing_blocked_error(reason)), "souverixctl federation status"
     record = context.replica.state.authority.records.get(context.domain)
-    if reason == KEY_UNKNOWN and record is not None and record.parent:
+    origin = context.replica.identity.origin
+    is_grant_lost = reason == KEY_UNKNOWN or is_in_lost_generation(context.replica.state, origin)
+    if is_grant_lost and record is not None and record.parent:
         message = (
             "this controller cannot record reports or accept writes, because it has no grant for its signing "
             "key. Sync with the parent, or import a new bundle. If the grant is still missing, create a "

@@ -22,8 +22,8 @@ STRAY_AGENT = AttentionKind(
 BUNDLE_INCOMPLETE = AttentionKind(
     attention_pb2.ATTENTION_KIND_BUNDLE_INCOMPLETE,
     weight=20,
-    title="The last bundle from {id} could not be imported",
-    group_title="The last bundles from {count} peers of {domain} could not be imported",
+    title="The last bundle from {id} was incomplete",
+    group_title="The last bundles from {count} peers of {domain} were incomplete",
     group_next_step="get attention --kind bundle-incomplete --domain {domain}",
     from_log=False,
 )
