@@ -23,7 +23,7 @@ BUNDLE_INCOMPLETE = AttentionKind(
     attention_pb2.ATTENTION_KIND_BUNDLE_INCOMPLETE,
     weight=20,
     title="The last bundle from {id} was incomplete",
-    group_title="The last bundles from {count} peers of {domain} were incomplete",
+    group_title="{count} peers of {domain} have sent an incomplete bundle",
     group_next_step="get attention --kind bundle-incomplete --domain {domain}",
     from_log=False,
 )
