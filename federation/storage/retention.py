@@ -73,6 +73,9 @@ class SupersededEventFinder:
 
     Scan the commits from newest to oldest. An event is removable only if the event that superseded it has also expired,
     which preserves every value that was current since the cutoff.
+
+    Each stream keeps its last write to a key. A restore or a revocation can remove another stream's superseding write,
+    which makes that value current again.
     """
 
     def __init__(self, is_prunable: Callable[[StreamId], bool], is_expired: IsExpired) -> None:
@@ -113,10 +116,6 @@ class SupersededEventFinder:
                 self.events.setdefault(stream, set()).add(sequence)
             if event.own_seen > superseded_up_to:
                 max_superseded[key] = event.own_seen
-            for dot in event.context:
-                key = (domain, subject, aspect, Origin(dot.controller, dot.incarnation))
-                if dot.sequence > max_superseded.get(key, 0):
-                    max_superseded[key] = dot.sequence
 
 
 def prune_commits(

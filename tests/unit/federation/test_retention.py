@@ -77,6 +77,18 @@ def test_values_current_since_the_cutoff_are_retained(region: MemoryController) 
     assert versions_in(region) == ["v5", "v6", "v7", "v8"]
 
 
+def test_each_stream_keeps_its_last_write_to_a_key(
+    root: MemoryController, region: MemoryController
+) -> None:
+    body = node_pb2.ActualState(components=running_app("from the root"))
+    root.submit(lambda p: p.write("region-a", "nodes/n1", ACTUAL_STATE, body, principal="node:n1"))
+    region.receive_from(root)
+    for number in range(1, 4):
+        report(region, f"v{number}")
+    assert keep_days(region, 0) == 1
+    assert versions_in(region) == ["from the root", "v2", "v3"]
+
+
 def test_a_replay_gives_the_same_state(region: MemoryController) -> None:
     for number in range(12):
         report(region, f"v{number}", node=f"n{number % 3}")
