@@ -34,7 +34,7 @@ from federation.writes.receipt import trim_run
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.internal.v1.bundle_pb2 import RejectedVersion
 
-#: Maximum bytes per stream buffered for a repair. The remaining events are imported afterwards.
+#: Maximum bytes of diverging events per stream buffered for a repair. The remaining events are imported afterwards.
 MAX_FORK_BYTES = 8 * 1024 * 1024
 
 
@@ -175,13 +175,17 @@ class BundleForkDetector:
         if fork.runs and self._peer_is_parent and fork.base.sequence >= state.received(stream):
             return  # The parent is only ahead, so there is nothing to repair.
         end = PeerPosition(stream, run.seal.sequence, run.seal.chain_hash)
+        is_common = yield from has_position(state, end)
         # A stream can be truncated only where a run ends in this log.
-        if (yield from has_position(state, end)) and (
-            yield from _is_run_end(state, stream, end.sequence)
-        ):
+        if is_common and (yield from _is_run_end(state, stream, end.sequence)):
             self._versions[stream] = _StreamFork(end)
-        else:
-            fork.runs.append(run)
+            return
+        fork.runs.append(run)
+        # Common events must not fill the buffer before the fork starts. They all belong to one local run, which limits
+        # their number. If that run is pruned, only a trusted signature shows that the peer has not inflated them.
+        if not (
+            is_common and state.limit(stream) is None and state.keys.is_seal_valid(stream, run.seal)
+        ):
             fork.size_bytes += run.ByteSize()
 
     def compare(self) -> Generator[int | event_pb2.Run, Any, ForkResult]:

@@ -13,14 +13,18 @@ from federation.events.codec import Write, dot_to_message, stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.state.state import FederationState
 from federation.storage.retention import SupersededEventFinder, can_prune_stream, prune_commits
+from federation.sync.bundle_forks import BundleForkDetector
+from federation.sync.bundles import stream_positions
 from federation.sync.fork_search import PeerPosition, has_position, read_run, read_seal
+from federation.sync.link_scope import LinkScope
+from federation.sync.settings import PeerRole
 from federation.writes import pruned_values
 from federation.writes.receipt import EVENTS_REMOVED, Receipt
-from federation.writes.repair import truncate
+from federation.writes.repair import adopt, truncate
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import node_pb2
 from tests.components import app_state, running_app
-from tests.federation_fixture import MemoryController, controller_below, read_on
+from tests.federation_fixture import ROOT, MemoryController, controller_below, read_on
 from tests.unit.federation.session_wire import connected
 
 DAY_MS = 86_400_000
@@ -237,6 +241,52 @@ def test_forks_are_detected_among_pruned_events(
     run = read_on(read_run(region.state.streams[stream].index, stream, 3), region.read)
     receipt = root.submit(lambda p: p.receive(region.name, run))
     assert receipt is (Receipt.GAP if is_forked else Receipt.ACCEPTED)
+
+
+@pytest.mark.parametrize("is_inside", [False, True], ids=["after the run", "inside the run"])
+def test_a_bundle_repairs_a_fork_although_a_pruned_run_exceeds_the_buffer(
+    root: MemoryController,
+    region: MemoryController,
+    is_inside: bool,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("federation.sync.bundle_forks.MAX_FORK_BYTES", 1)
+    connected(region, root)
+    for number in range(5):
+        report(region, f"v{number}")
+    end, stream = len(region.commits), reports_of(region)
+    for number in range(3 if is_inside else 1):
+        report(region, f"local {number}")
+    local_commits = list(region.commits)
+    region.set_back(end)
+    report(region, "at the root")
+    runs = [
+        run
+        for commit in region.commits
+        for run in commit.runs
+        if stream_from_message(run.stream) == stream
+    ]
+    root.receive_from(region)
+    region.commits = local_commits
+    region.set_back(len(local_commits))
+    keep_days(region, -5)
+    region.go_on_after("1")
+
+    scope = LinkScope(region.state, "region-a", region.name, PeerRole.PARENT, root.name, ROOT)
+    detector = BundleForkDetector(scope, region.identity.incarnation)
+    read_on(detector.start(stream_positions(root.state, lambda _: True), ()), region.read)
+    for run in runs:
+        read_on(detector.add_run(run), region.read)
+    result = read_on(search := detector.compare(), region.read)
+    while isinstance(result, event_pb2.Run):
+        offset = region.submit(partial(adopt, run=result, peer=root.name))
+        result = read_on(search, region.read, offset)
+    assert stream in result.local_truncations
+    region.submit(lambda p: truncate(p, result.local_truncations, root.name, result.adopted_offset))
+    for run in runs[region.state.received(stream) :]:
+        region.receive(root.name, run)
+
+    assert region.state.chain_hash(stream) == root.state.chain_hash(stream)
 
 
 def test_a_truncation_splits_runs_that_were_joined_meanwhile(
