@@ -30,9 +30,9 @@ from google.protobuf.message import Message
 
 from federation.errors import NotFound, WrongState
 from federation.events.aspects import DECLARED, LINK_STATE, NODE_ASSIGNMENT, PLACEMENT
-from federation.events.causality import CausalContext, join
+from federation.events.causality import CausalContext, has_seen, join
 from federation.events.codec import Write, dot_to_message
-from federation.events.identifiers import Key, Lane, StreamId
+from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.events.merge import Siblings, context_after
 from federation.rules.authority import AuthorityTable
 from federation.state.moves import find_completed_move, is_before_cutoff, is_copy_lost
@@ -496,6 +496,10 @@ def translate_context(
 ) -> CausalContext:
     """Translates a write's causal context from the old domain to the corresponding copies in the new domain.
 
+    One controller writes all copies, and a context that covers one of its writes also covers the earlier ones. Suppose
+    that it has copied the concurrent values A and B, in this order, and `write` replaces only B. Superseding the copy
+    of B would silently drop A, so both copies remain in conflict with the new one.
+
     Args:
         proposal: Provides the current values of `new_key`.
         old_key: The key in the old domain.
@@ -503,15 +507,17 @@ def translate_context(
         new_key: The corresponding key in the new domain.
     """
     seen_copies = []
-    for sibling in proposal.siblings(new_key):
+    origins_with_unseen_values = set()
+    for sibling in sorted(proposal.siblings(new_key), key=lambda value: value.sequence):
         moved_from = sibling.event().moved_from
-        if moved_from.domain != old_key.domain:
-            continue
-        for dot in write.context:
-            original_origin = (moved_from.dot.controller, moved_from.dot.incarnation)
-            if dot.origin == original_origin and moved_from.dot.sequence <= dot.sequence:
-                seen_copies.append((sibling.context, sibling.dot))
-    return join(seen_copies) if seen_copies else ()
+        original = moved_from.dot
+        if moved_from.domain != old_key.domain or not has_seen(
+            write.context, Origin(original.controller, original.incarnation), original.sequence
+        ):
+            origins_with_unseen_values.add(sibling.origin)
+        elif sibling.origin not in origins_with_unseen_values:
+            seen_copies.append((sibling.context, sibling.dot))
+    return join(seen_copies)
 
 
 def _commit_offset(state: FederationState, domain: str, lane: Lane, write: Write) -> int:

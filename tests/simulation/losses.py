@@ -61,7 +61,7 @@ def _check_needless_conflicts(fleet: Fleet) -> None:
     history = fleet.history
     executions = Counter(name for name, _ in history.originals)
     for key, values in leader_of(fleet.root).state.table.items():
-        # One controller writes all copies of a move, so a copy's context can cover the copy of a concurrent value.
+        # A repeated arrival replaces all copies of a key, and writes them again with the same identities.
         originals = (write for write in values if not write.event().HasField("moved_from"))
         names = (identify(key.domain, write) for write in originals if key.aspect.contested)
         # If two controllers have executed a request, a writer may have seen only one of the executions.

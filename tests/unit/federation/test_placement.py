@@ -223,6 +223,33 @@ def test_late_write_is_concurrent_with_values_that_it_did_not_observe() -> None:
     assert versions(fleet.root, NEW) == {"v5", "v2-late"}
 
 
+def test_late_write_does_not_supersede_the_copy_of_a_concurrent_value() -> None:
+    fleet = Fleet()
+    set_version(fleet.root, "concurrent")
+    set_version(fleet.old, "v2")
+    fleet.root.receive_from(fleet.old)
+    fleet.move()
+    set_version(fleet.old, "v3-late")
+    fleet.root.receive_from(fleet.old)
+
+    fleet.root.submit(lambda p: copy_late_writes(p, NODE))
+
+    assert versions(fleet.root, NEW) >= {"concurrent", "v3-late"}
+
+
+def test_second_late_write_does_not_supersede_a_write_in_the_new_domain() -> None:
+    fleet = Fleet()
+    fleet.move()
+    set_version(fleet.root, "v5", NEW)
+
+    for version in ("v2-late", "v3-late"):
+        set_version(fleet.old, version)
+        fleet.root.receive_from(fleet.old)
+        fleet.root.submit(lambda p: copy_late_writes(p, NODE))
+
+    assert versions(fleet.root, NEW) >= {"v5", "v3-late"}
+
+
 def test_late_write_is_copied_once_even_after_it_is_superseded() -> None:
     fleet = Fleet()
     fleet.move()
