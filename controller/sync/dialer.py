@@ -22,7 +22,7 @@ from controller.scheduling.tasks import cancel_and_wait
 from controller.sync.driver import SessionDriver, wall_ms
 from controller.sync.links import Links
 from controller.sync.log_search import search_log
-from controller.sync.pending_grants import admit_command
+from controller.sync.pending_grants import admit_command, check_grant_received
 from controller.sync.strategy import EffectiveSyncStrategy, get_effective_sync_strategy
 from federation.state.applied import AppliedCommit
 from federation.state.name_collisions import is_declined
@@ -59,6 +59,9 @@ CERTIFICATE_SWITCH_RETRY_S = 15.0
 #: Timeout for sending the membership grant to the parent. The largest grant takes almost five minutes at 9.6 kbit/s.
 PRESENT_GRANT_TIMEOUT_S = 300.0
 
+#: Time after which a controller reports that it has not received its grant.
+FIRST_SYNC_WITHIN_S = 3600.0
+
 #: With TLS, the parent rejects the certificate before a session exists, so these errors are mapped to goodbye reasons.
 _GOODBYE_REASONS: dict[str, sync_pb2.GoodbyeReason] = {
     Reason.DOMAIN_RETIRED: sync_pb2.GOODBYE_REASON_RETIRED,
@@ -87,7 +90,7 @@ class ParentDialer:
         self._backoff = Backoff()
         self._dial_now = asyncio.Event()
         self._dialer = dial.Dialer(CHANNEL_OPTIONS)
-        self._leader_since_s = 0.0
+        self._leader_since_s = time.monotonic()
         self._strategy = get_effective_sync_strategy(replica)
         self._notice: RetirementNotice | None = None
         self._rejection: UnknownToParent | None = None
@@ -114,9 +117,16 @@ class ParentDialer:
         return [self._notice] if self._notice is not None else []
 
     def rejections(self) -> list[UnknownToParent]:
-        """Returns the last "unknown controller" rejection from the parent, or an empty list if it no longer applies."""
-        is_connected = self._links.link_up(self._parent.controller)
-        return [] if is_connected or self._rejection is None else [self._rejection]
+        """Returns the parent's current "unknown controller" rejection or, without one, a grant that is overdue."""
+        if self._links.link_up(self._parent.controller):
+            return []
+        if self._rejection is not None:
+            return [self._rejection]
+        if time.monotonic() - self._leader_since_s < FIRST_SYNC_WITHIN_S:
+            return []
+        return check_grant_received(
+            self._replica.state, self._replica.config.controller.domain, self._parent.controller
+        )
 
     def _update_strategy(self, applied_commit: AppliedCommit) -> None:
         """Interrupts the current wait when the sync strategy changes, for example through a bundle import."""

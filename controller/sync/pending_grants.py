@@ -11,7 +11,9 @@ import logging
 
 from google.protobuf.message import DecodeError
 
+from controller.fleet.attention.signals import UnknownToParent
 from controller.replica.replica import Replica
+from federation.state.state import FederationState
 from federation.sync.grants import (
     Grant,
     GrantRejected,
@@ -29,6 +31,18 @@ _log = logging.getLogger(__name__)
 def admit_command(controller: str) -> str:
     """Returns the command that admits `controller` at its parent."""
     return f"souverixctl federation confirm-membership --admit {controller} --reason TEXT"
+
+
+def check_grant_received(state: FederationState, domain: str, parent: str) -> list[UnknownToParent]:
+    """Reports that this controller lacks its grant. Across an air gap, no rejection shows that `parent` has lost it."""
+    if state.authority.get_record(domain) is not None:
+        return []
+    message = (
+        f"this controller has not received its grant from {parent}; connect it, or import a bundle from {parent}. "
+        f"If {parent} no longer lists domain {domain}, delete this controller's configuration and data, and "
+        "join with a new token"
+    )
+    return [UnknownToParent(message)]
 
 
 def find_lost_children(replica: Replica) -> list[AuthorityRecord]:

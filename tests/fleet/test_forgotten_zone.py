@@ -179,3 +179,20 @@ def test_an_air_gapped_zone_presents_its_grant_in_a_bundle(
 
     assert policies(root, "zone") == {"before": "v1"}
     assert stream_heads(zone, "zone", audit=False) == stream_heads(root, "zone", audit=False)
+
+
+def test_an_air_gapped_zone_without_its_grant_asks_for_a_bundle_or_a_new_join(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("controller.sync.dialer.FIRST_SYNC_WITHIN_S", 20)
+    zone = fleet.add_air_gapped_controller("zone")
+    fleet.advance(seconds=5)
+    assert not zone.attention("UNKNOWN_TO_PARENT")
+    fleet.advance(seconds=20)
+
+    [item] = zone.attention("UNKNOWN_TO_PARENT")
+    assert "join with a new token" in item.cause
+
+    fleet.root.send_bundle(zone)
+    fleet.advance(seconds=5)
+    assert not zone.attention("UNKNOWN_TO_PARENT")

@@ -138,3 +138,21 @@ def test_a_site_returns_after_a_revocation_voids_its_whole_move(fleet: Fleet) ->
 
     assert sorted(policies(zone, "zone")) == ["after", "sip"]
     assert not region.attention("MOVE_STALLED")
+
+
+def test_a_site_asks_for_its_rebuild_if_all_records_of_its_move_are_lost(fleet: Fleet) -> None:
+    root, region = fleet.root, fleet.add_controller("region", level="regional")
+    zone = fleet.add_controller("zone", region)
+    fleet.advance(seconds=5)
+    backups = {each: each.back_up() for each in (root, region)}
+    fleet.advance(seconds=30)
+    root.ctl("federation move zone --new-parent global --as moved --yes")
+    region.stop()
+    for controller, backup in backups.items():
+        controller.restore(backup)
+    fleet.advance(seconds=70)
+
+    assert not root.attention("MOVE_STALLED")
+    zone.server_name = f"moved.{root.server_name}"
+    [item] = zone.attention("UNKNOWN_TO_PARENT")
+    assert "--child zone --replace" in item.cause

@@ -6,13 +6,24 @@ from collections.abc import Callable, Iterator
 from functools import partial
 
 from controller.features.attention.checks.controllers import check_recovery_mode, check_revocation
-from controller.features.attention.probes.grants import INACTIVE_KEY_REASONS
+from controller.features.attention.probes.grants import (
+    INACTIVE_KEY_REASONS,
+    check_unknown_to_parent,
+)
+from controller.features.attention.probes.local_domain import check_retirement
 from controller.features.attention.probes.moves import check_open_writers, check_progress
 from controller.features.attention.probes.streams import check_streams
 from controller.features.attention.state_check import CheckContext, DomainCheck
 from controller.features.peers.unapplied_batches import find_unapplied_batches
 from controller.fleet import recovery
 from controller.fleet.attention.rules import AttentionLimits
+from controller.fleet.attention.signals import (
+    FormerDomain,
+    RetirementNotice,
+    Signals,
+    UnknownToParent,
+)
+from controller.sync.pending_grants import check_grant_received
 from federation.events.aspects import KEY_GRANT, RUN_DECISION, STREAM_SEALED
 from federation.events.codec import stream_from_message
 from federation.writes.domains import retire_domain
@@ -108,11 +119,13 @@ def _iter_actions(fleet: Fleet) -> Iterator[Action]:
 
 
 def _rebuild_moved_sites(fleet: Fleet) -> Iterator[Action]:
-    """Rebuilds a site whose host runs a retired or unknown successor. Its former domain shows as disconnected."""
+    """Rebuilds a site whose host runs a retired or unknown successor. Raises `InvariantViolated` if no item asks."""
     active = leader_of(fleet.root).state.authority.records
     for successor in fleet.controllers:
         if successor.predecessor and successor.domain not in active:
             source = fleet.by_name[successor.predecessor]
+            if source.has_left and source.domain in active:
+                _require_rebuild_item(source, successor)
             if not fleet.is_retired(successor.domain):
                 yield f"stops {successor.name}", fleet.root, partial(_stop, controller=successor)
             if source.has_left:
@@ -122,6 +135,38 @@ def _rebuild_moved_sites(fleet: Fleet) -> Iterator[Action]:
                     f"rebuilds {source.name}",
                     partial(_rebuild, child=source),
                 )
+
+
+def _require_rebuild_item(source: Controller, successor: Controller) -> None:
+    fleet = source.fleet
+    parent = fleet.controller_of_domain[successor.parent_domain]
+    if successor.domain in leader_of(parent).state.authority.records:
+        return  # The parent is itself cut off from the root, so nothing tells the site that its move has failed.
+    require_site_item(successor, f"--child {source.domain} --replace")
+
+
+def require_site_item(site: Controller, advice: str) -> None:
+    """Raises `InvariantViolated` unless a site that its parent does not accept has an attention item with `advice`."""
+    parent = site.fleet.controller_of_domain[site.parent_domain]
+    state, signals = leader_of(site).state, Signals()
+    if site.predecessor:
+        former = FormerDomain(site.fleet.by_name[site.predecessor].domain)
+        signals.provide(FormerDomain, lambda: [former])
+    # These are the signals of `controller.sync.dialer`.
+    if site.courier is not None:
+        signals.provide(
+            UnknownToParent, partial(check_grant_received, state, site.domain, parent.name)
+        )
+    elif leader_of(parent).state.authority.get_record(site.domain) is None:
+        signals.provide(UnknownToParent, lambda: [UnknownToParent("rejected")])
+    else:
+        signals.provide(RetirementNotice, lambda: [RetirementNotice("retired")])
+    if not any(
+        advice in item.message
+        for check in (check_unknown_to_parent, check_retirement)
+        for item in check(state, site.domain, signals, LATER_MS)
+    ):
+        raise InvariantViolated("I15", f"no attention item of {site.name} says {advice!r}")
 
 
 def _stop(proposal: Proposal, controller: Controller) -> None:

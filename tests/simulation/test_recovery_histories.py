@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from functools import partial
+from unittest import mock
+
+import pytest
 
 from controller.fleet.state_view import find_node_placement
 from federation.events.aspects import EXISTENCE, NODE_SPEC, PLACEMENT, POLICY, STREAM_SEALED
@@ -20,11 +23,12 @@ from tests.simulation.duties import write_declaration
 from tests.simulation.faults import Faults
 from tests.simulation.fleet import Controller, Fleet, leader_of
 from tests.simulation.losses import list_reports
+from tests.simulation.moving import Moving
 from tests.simulation.namesakes import NODE
 from tests.simulation.network import DOWN, UP
 from tests.simulation.replica import Decide
 from tests.simulation.run import come_to_rest
-from tests.simulation.world import World
+from tests.simulation.world import InvariantViolated, World
 
 #: Time in which connected controllers get in sync, also over slow links.
 STEP_MS = 4_000
@@ -239,6 +243,32 @@ def test_a_domain_that_was_declared_with_a_voided_key_is_void_for_its_writer_too
 
     assert leader_of(zone).state.authority.get_record("lab") is None
     assert "lab" in {report.domain for report in list_reports(story.fleet)}
+
+
+def test_a_site_whose_move_is_lost_everywhere_is_rebuilt_only_if_it_asks() -> None:
+    story = Story()
+    fleet = story.fleet
+    story.back_up(story.root, story.region)
+    with (
+        mock.patch("tests.simulation.moving.CANCELLED", 0),
+        mock.patch.object(fleet, "may_connect", lambda child: not child.predecessor),
+    ):
+        fleet.moving = Moving(fleet, story.zone, story.root)
+        fleet.moving.plan(1_000)
+        story.wait()
+        story.wait()
+        assert story.zone.has_left
+        story.roll_back(story.root, story.region)
+
+    advice = "controller.features.attention.probes.grants.format_rebuild_advice"
+    with (
+        mock.patch(advice, return_value=""),
+        pytest.raises(InvariantViolated, match="no attention item"),
+    ):
+        story.recover()
+    story.recover()
+
+    assert story.zone.is_linked
 
 
 def test_a_bundle_reveals_a_rollback_that_has_lost_only_a_new_domain() -> None:

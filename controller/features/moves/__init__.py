@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from controller.config.moves import read_moves
 from controller.features.moves.api import MoveService
 from controller.features.moves.coordinator import MoveCoordinator
 from controller.features.moves.replies import MoveResponder
 from controller.features.moves.switch import SuccessorSwitch
+from controller.fleet.attention.signals import FormerDomain
 from controller.rpc.host import Host
 from souverix.v1 import move_pb2
 
@@ -17,3 +19,7 @@ def install(host: Host) -> None:
     host.run_on_leader(MoveCoordinator(replica))
     host.run_on_leader(MoveResponder(replica, host.issuer))
     host.run_always(SuccessorSwitch(replica, host.issuer, host.blobs))
+    past_moves = read_moves(host.config.controller.data_dir)
+    host.signals.provide(
+        FormerDomain, lambda: [FormerDomain(move.source) for move in past_moves[-1:]]
+    )

@@ -135,8 +135,14 @@ class RetirementNotice(NamedTuple):
     message: str
 
 
+class FormerDomain(NamedTuple):
+    """The domain that this controller served before its latest move."""
+
+    domain: str
+
+
 class UnknownToParent(NamedTuple):
-    """The parent has rejected this controller as unknown."""
+    """The parent has rejected this controller as unknown, or has never sent its grant."""
 
     #: The cause, and how to fix it.
     message: str

@@ -101,7 +101,7 @@ class _Story:
         follow_attention_items(fleet, self._settle)
         for zone in fleet.zones:
             if self._is_unknown(zone):
-                administrator.join(zone)
+                administrator.rejoin(zone)
                 follow_attention_items(fleet, self._settle)
         self._checks.check_recovered()
         self._checks.restored_incarnation = None

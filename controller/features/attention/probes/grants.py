@@ -6,11 +6,13 @@ from collections.abc import Iterator
 
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import ProbeContext, probe
+from controller.features.attention.probes.moves import format_rebuild_advice
 from controller.fleet.attention.rules import Severity
-from controller.fleet.attention.signals import UnknownToParent
+from controller.fleet.attention.signals import Signals, UnknownToParent
 from controller.fleet.recovery import PREVIEW_COMMAND
 from controller.sync.pending_grants import admit_command, find_lost_children
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, KEY_UNKNOWN, OUT_OF_SCOPE
+from federation.state.state import FederationState
 from federation.sync.grants import Grant
 from federation.writes.signing_blocked import is_in_lost_generation, signing_blocked_error
 from souverix.v1 import attention_pb2
@@ -74,15 +76,24 @@ def probe_unknown_children(context: ProbeContext) -> Iterator[Condition]:
 
 @probe(leader_only=True)
 def probe_unknown_to_parent(context: ProbeContext) -> Iterator[Condition]:
-    """Yields a condition while the parent rejects this controller as unknown."""
-    for signal in context.signals.read(UnknownToParent):
+    """Yields a condition while the parent rejects this controller as unknown, or its grant is overdue."""
+    return check_unknown_to_parent(
+        context.replica.state, context.domain, context.signals, context.now_ms
+    )
+
+
+def check_unknown_to_parent(
+    state: FederationState, domain: str, signals: Signals, now_ms: int
+) -> Iterator[Condition]:
+    """Reports each `UnknownToParent` signal of the controller of `domain`."""
+    for signal in signals.read(UnknownToParent):
         yield Condition(
             UNKNOWN_TO_PARENT,
-            context.domain,
-            f"controllers/{context.controller}",
+            domain,
+            f"controllers/{state.controller}",
             Severity.HIGH,
-            context.now_ms,
-            signal.message,
+            now_ms,
+            signal.message + format_rebuild_advice(signals),
             "souverixctl get peers",
         )
 

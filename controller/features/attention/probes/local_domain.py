@@ -7,10 +7,12 @@ from collections.abc import Iterator
 from controller.config.mismatches import find_config_mismatches
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import ProbeContext, probe
+from controller.features.attention.probes.moves import format_rebuild_advice
 from controller.fleet.attention.rules import Severity
-from controller.fleet.attention.signals import RetirementNotice
+from controller.fleet.attention.signals import RetirementNotice, Signals
 from controller.pki.ca_files import find_ca_mismatches
 from federation.state.retirement import find_retirement
+from federation.state.state import FederationState
 from souverix.v1 import attention_pb2
 
 CONFIG_MISMATCH = AttentionKind(
@@ -53,18 +55,26 @@ DOMAIN_RETIRED = AttentionKind(
 @probe()
 def probe_retirement(context: ProbeContext) -> Iterator[Condition]:
     """Yields a condition if this controller's domain is retired, according to its parent or the event log."""
-    messages = [notice.message for notice in context.signals.read(RetirementNotice)]
-    if (retirement := find_retirement(context.replica.state, context.domain)) is not None:
+    return check_retirement(context.replica.state, context.domain, context.signals, context.now_ms)
+
+
+def check_retirement(
+    state: FederationState, domain: str, signals: Signals, now_ms: int
+) -> Iterator[Condition]:
+    """Reports the retirement of `domain`, which this controller serves."""
+    messages = [notice.message for notice in signals.read(RetirementNotice)]
+    if (retirement := find_retirement(state, domain)) is not None:
         messages.append(
             f"domain {retirement.domain} was retired by {retirement.principal} ({retirement.reason})"
         )
     if messages:
         yield Condition(
             DOMAIN_RETIRED,
-            context.domain,
-            f"controllers/{context.controller}",
+            domain,
+            f"controllers/{state.controller}",
             Severity.CRITICAL,
-            context.now_ms,
-            f"writes to this controller stay in its local log and have no effect elsewhere: {messages[0]}",
-            f"souverixctl get audit --domain {context.domain}",
+            now_ms,
+            f"writes to this controller stay in its local log and have no effect elsewhere: {messages[0]}"
+            + format_rebuild_advice(signals),
+            f"souverixctl get audit --domain {domain}",
         )

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import ProbeContext, probe
 from controller.fleet.attention.rules import Severity
+from controller.fleet.attention.signals import FormerDomain, Signals
 from controller.replica.node_rules import get_current_freshness
 from federation.events.aspects import MOVE_REPLY
 from federation.events.clock import hlc_to_ms
@@ -139,6 +140,19 @@ def check_abandoned_sources(state: FederationState) -> Iterator[Condition]:
                     f"souverixctl create token {record.parent} --child {domain} --replace --reason move-stalled",
                 )
                 break
+
+
+def format_rebuild_advice(signals: Signals) -> str:
+    """Returns the sentences to append to the item of a moved site that its parent rejects, or "" if it never moved.
+
+    The site's host is the only witness of a move whose records are all lost.
+    """
+    return "".join(
+        f". This site has moved from {former.domain}. If the root still lists {former.domain} and this controller "
+        "cannot be admitted, the move has failed: stop this controller, and rebuild it with a token from "
+        f"`souverixctl create token FORMER_PARENT --child {former.domain} --replace --reason move-stalled`"
+        for former in signals.read(FormerDomain)
+    )
 
 
 def check_open_writers(move: DomainMove, now_ms: int) -> Iterator[Condition]:
