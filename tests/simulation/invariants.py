@@ -245,6 +245,8 @@ def _check_convergence(fleet: Fleet, states: dict[str, FederationState]) -> None
         is_cut_off = fleet.is_retired(fleet.by_name[name].domain)
         if not is_cut_off and any(
             stream.domain not in state.authority.retired
+            # A domain under a retired parent is not listed as retired if its declaration is void.
+            and (stream.domain in state.authority.records or not fleet.is_retired(stream.domain))
             for stream in state.confirmations.unconfirmed
         ):
             _fail(
