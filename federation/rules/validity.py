@@ -192,11 +192,18 @@ class ValidityChecker:
     def limit(self, stream: StreamId) -> StreamLimit | None:
         """Returns the position of the stream's last valid event, or None if the stream is unrestricted."""
         restrictions, is_within = self.restrictions, self._authority.is_within
-        if not restrictions.affects(stream) or self._authority.get_path(stream.domain) is not None:
-            return restrictions.limit(stream, is_within)
-        # The domain is not in the tree yet, so assume that it descends from the domains that its writer serves.
-        # Revocations always apply to local events, which may have been written before the tree was known.
-        is_local = stream.origin.controller == self._controller
+        if not restrictions.affects(stream):
+            return None
+        is_in_tree = self._authority.get_path(stream.domain) is not None
+        if is_in_tree:
+            limit = restrictions.limit(stream, is_within)
+            # Only an operator's decision can make events valid outside their writer's subtree.
+            if limit is not None or restrictions.decisions(stream):
+                return limit
+        # The domain may not be in the tree yet, or its declaration may be void and its ID reused elsewhere. Assume that
+        # it descends from the domains that its writer serves. Local events may have been written before the tree was
+        # known, and every revocation applies to those.
+        is_local = not is_in_tree and stream.origin.controller == self._controller
         writer_domains = self._keys.list_granted_domains(stream.origin.controller)
         return restrictions.limit(
             stream,

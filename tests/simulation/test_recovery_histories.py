@@ -10,6 +10,7 @@ import pytest
 from controller.fleet.state_view import find_node_placement
 from federation.events.aspects import EXISTENCE, NODE_SPEC, PLACEMENT, POLICY, STREAM_SEALED
 from federation.events.identifiers import Key
+from federation.rules.restrictions import StreamLimit
 from federation.state.retirement import retirement_key
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.placement import move_node
@@ -291,3 +292,18 @@ def test_an_air_gapped_zone_returns_the_revocation_for_which_it_rejects_its_pare
     story.recover()
 
     assert leader_of(root).state.validity.restrictions.revoked_incarnation(region.name)
+
+
+def test_a_void_stream_stays_void_when_its_domain_id_is_reused_elsewhere() -> None:
+    story = Story()
+    region, zone = story.region, story.zone
+    story.declare(zone, "lab", zone.domain)
+    streams = [stream for stream in leader_of(zone).state.streams if stream.domain == "lab"]
+    story.replace(region, zone, voids_all=True)
+    story.declare(region, "lab", region.domain)
+
+    for each in (story.root, region):
+        state = leader_of(each).state
+        assert state.authority.records["lab"].parent == region.domain
+        assert {state.limit(stream) for stream in streams} == {StreamLimit(0, b"")}
+    story.recover()
