@@ -174,7 +174,10 @@ def _verify_and_decode_runs(
             )
             or state.keys.is_revoked(state.controller, own_domain, run.seal.key_id, state.authority)
         ):
-            raise GrantRejected(f"the grant is not signed by a valid key of {state.controller}")
+            raise GrantRejected(
+                f"the grant is not signed by a valid key of {state.controller}. If that key is revoked, or is still "
+                "unknown after recovery mode has ended, the child must join with a new token"
+            )
         heads[stream] = StreamHead(last_sequence, run.seal.chain_hash)
         # Decoding is the expensive step, and the caller is not authenticated, so it comes last.
         yield from filter(None, state.decoder.decode_run(stream, run, run.events[:]))

@@ -104,7 +104,7 @@ def test_a_grant_signed_with_a_replaced_key_is_rejected(root: MemoryController) 
     [run] = grant.runs
     stream = stream_from_message(run.stream)
     run.seal.CopyFrom(seal(stolen, stream, run.seal.sequence, run.seal.chain_hash))
-    with pytest.raises(GrantRejected, match="not signed"):
+    with pytest.raises(GrantRejected, match=r"not signed.*join with a new token"):
         verify_grant(root.state, ROOT, grant)
 
 
