@@ -7,7 +7,9 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -174,7 +176,7 @@ def test_acknowledged_writes_survive_shutdown_under_load(
     go_on.set()
 
     def write(writer: int) -> None:
-        with Clients(laid_out.address("global")) as clients, suppress(grpc.RpcError):
+        with Clients(laid_out.address("global")) as clients:
             for number in range(10_000):
                 if not go_on.is_set():
                     return
@@ -191,16 +193,25 @@ def test_acknowledged_writes_survive_shutdown_under_load(
             return False
 
         process.wait_until(has_begun, "a first write")
-    writers = [threading.Thread(target=write, args=(n,)) for n in range(4)]
+    with ThreadPoolExecutor(4) as pool:
+        writers = [pool.submit(write, number) for number in range(4)]
+
+        def has_acknowledged(count: int) -> bool:
+            for writer in writers:
+                if writer.done():
+                    writer.result()  # No write may fail before the shutdown.
+            return len(acknowledged) > count
+
+        try:
+            # Each step has its own deadline, so that a stall fails the test, but a busy machine does not.
+            for count in range(20, 201, 20):
+                process.wait_until(partial(has_acknowledged, count), f"{count} writes")
+            assert process.stop() == 0
+        finally:
+            go_on.clear()
     for writer in writers:
-        writer.start()
-    try:
-        process.wait_until(lambda: len(acknowledged) > 200, "load")
-        assert process.stop() == 0
-    finally:
-        go_on.clear()
-        for writer in writers:
-            writer.join(DEADLINE_S)
+        with suppress(grpc.RpcError):
+            writer.result()
     assert "Traceback" not in process.log()
 
     again = start(start_process, laid_out)
