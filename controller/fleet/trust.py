@@ -17,7 +17,8 @@ from cryptography import x509
 
 from controller.fleet.state_view import StateView, get_authority_table, optional_ms
 from federation.events.aspects import CERTIFICATE_AUTHORITY
-from federation.events.identifiers import Key
+from federation.events.codec import Write
+from federation.events.identifiers import Dot, Key
 from souverix.formatting import enum_field_name
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.trust.certificates import (
@@ -143,8 +144,33 @@ def trust_key(domain: str) -> Key[facts_pb2.CertificateAuthority]:
 
 def read_domain_trust(state_view: StateView, domain: str) -> DomainTrust | None:
     """Returns a domain's parsed CA record, or None if there is none."""
-    write = state_view.winner(trust_key(domain))
-    return None if write is None else _decode_trust(write.raw)
+    key = trust_key(domain)
+    if (winner := state_view.winner(key)) is None:
+        return None
+    if len(siblings := state_view.siblings(key)) > 1:
+        replacements = (write for write in siblings if _is_later_replacement(write, winner))
+        winner = max(replacements, key=_get_replacement_order, default=winner)
+    return _decode_trust(winner.raw)
+
+
+def _is_later_replacement(
+    write: Write[facts_pb2.CertificateAuthority], other: Write[facts_pb2.CertificateAuthority]
+) -> bool:
+    """Returns whether `write` includes a controller replacement that its writer made after losing `other` in a restore.
+
+    Timestamps cannot decide this, because the restored host's clock may be slow. A lost record has an earlier
+    incarnation than the replacement, or the same one if it was reinstated from a membership copy.
+    """
+    incarnation = write.body().replacement_incarnation
+    return (
+        write.origin.controller == other.origin.controller
+        and incarnation != other.body().replacement_incarnation
+        and other.origin.incarnation <= incarnation <= write.origin.incarnation
+    )
+
+
+def _get_replacement_order(write: Write[facts_pb2.CertificateAuthority]) -> tuple[str, int, Dot]:
+    return write.body().replacement_incarnation, write.stamp, write.dot
 
 
 def trust_on_path(state_view: StateView, domain: str) -> list[DomainTrust]:

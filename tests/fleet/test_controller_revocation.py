@@ -202,6 +202,31 @@ def test_a_zone_is_replaced_in_recovery_mode(fleet: Fleet, was_rebuilt: bool) ->
     assert not policies(old, "global")
 
 
+def test_a_replacement_outranks_a_lost_ca_record_despite_a_slow_clock(fleet: Fleet) -> None:
+    root, region = fleet.root, fleet.add_controller("region", level="regional")
+    old = fleet.add_controller("zone", region)
+    backup = region.back_up()
+    fleet.advance(seconds=60)
+    region.ctl("pki rotation start zone")
+    fleet.advance(seconds=5)
+    old.stop()
+    fleet.partition(region)
+    region.clock_skew_s = -50
+    region.restore(backup)
+    fleet.advance(seconds=3)
+    new = Controller(fleet, "zone", region, host="new-host")
+    new.install("join", replacement_token(old))
+    fleet.launch(new)
+
+    region.clock_skew_s = 0
+    fleet.heal(region)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+
+    for controller in (root, region, new):
+        assert "ROTATION_PHASE_FINISHED" in controller.ctl("get rotation zone -o json").out
+    create_policy(new, "zone/new", durable_at="global")
+
+
 def test_a_report_says_where_to_find_the_writes_that_it_omits(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -95,6 +95,7 @@ def write_controller_replacement(
     proposal.write(domain, subject, STREAM_SEALED, revocation, principal=principal)
     proposal.write(domain, subject, KEY_GRANT, grant, principal=principal)
     ca_record = _replace_cas(trust, ca, token_id, proposal.wall_ms)
+    ca_record.replacement_incarnation = proposal.identity.origin.incarnation
     proposal.write(*trust_key(domain), ca_record, principal=principal)
 
 

@@ -17,7 +17,7 @@ from controller.config.moves import FILE_NAME, PastMove, apply_moves, encode_mov
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.features.moves.certificates import issue_controller_chain, open_successor_ca
 from controller.fleet.enrollment.errors import CaUnavailable
-from controller.fleet.trust import trust_key
+from controller.fleet.trust import read_domain_trust
 from controller.pki.issuing import Issuer
 from controller.pki.key_store import CA_ENTRY, KeyStore, ca_to_pem
 from controller.replica.blobs import BlobStore
@@ -103,8 +103,9 @@ class SuccessorSwitch:
                     await asyncio.wrap_future(owners.share(source_entries, move.successor))
                 self._shared_successors.add(move.successor)
         if outgoing_move is not None:
-            trust = trust_key(outgoing_move.source).read(state) or CertificateAuthority()
-            await asyncio.to_thread(self._stage_files, outgoing_move, trust)
+            trust = read_domain_trust(state, outgoing_move.source)
+            ca_record = trust.fact if trust is not None else CertificateAuthority()
+            await asyncio.to_thread(self._stage_files, outgoing_move, ca_record)
             _log.info(
                 "restarting as the successor domain's controller",
                 extra={"successor": outgoing_move.successor},
