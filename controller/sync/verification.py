@@ -90,6 +90,8 @@ class StateVerifier:
     def __init__(self, replica: Replica) -> None:
         #: By peer, the differences that its last bundle revealed.
         self.bundle_diffs: dict[str, verification_pb2.StateDiff] = {}
+        #: Called with a peer's ID when its verdicts may have changed.
+        self.listeners: list[Callable[[str], None]] = []
         self._replica = replica
         self._history = DigestHistory(replica.state)
         self._peers: dict[str, PeerVerification] = {}
@@ -232,6 +234,8 @@ class StateVerifier:
             self.bundle_diffs.pop(peer, None)
         self._unstored_peers.add(peer)
         self._has_unstored_peers.set()
+        for listener in self.listeners:
+            listener(peer)
 
     # Bundles.
 

@@ -361,3 +361,29 @@ def test_a_data_policy_that_starts_during_an_export_raises_no_alarm(
         zone.send_bundle(root)
 
     assert not verification(root, zone).mismatch
+
+
+@pytest.mark.parametrize("remedy", ["replay", "revocation"])
+def test_the_root_reports_a_mismatch_between_a_region_and_its_zone(
+    fleet: Fleet, remedy: str
+) -> None:
+    root, region = fleet.root, fleet.add_controller("region", level="regional")
+    zone = fleet.add_controller("zone", region)
+    create_policy(root, "global/sip")
+    with merge_bug(zone.id):
+        update_policy(root, "global/sip", "v2")
+        fleet.advance(seconds=ROUND_S)
+    region.restart()
+    fleet.advance(seconds=30)
+
+    assert_both_report(region, zone, "global")
+    [item] = root.attention("STATE_MISMATCH")
+    assert item.name == region.attention("STATE_MISMATCH")[0].name
+    assert f"{region.id} and {zone.id} disagree" in item.cause
+
+    if remedy == "replay":
+        zone.ctl("federation replay-log", zone.id)
+    else:
+        region.ctl("federation revoke-controller --reason lying", zone.id)
+    fleet.advance(seconds=ROUND_S)
+    assert not root.attention("STATE_MISMATCH")

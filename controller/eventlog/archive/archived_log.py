@@ -22,8 +22,8 @@ import math
 import time
 from bisect import bisect_right
 from collections import OrderedDict
-from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Sequence
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Iterator, Sequence
+from contextlib import aclosing, contextmanager
 from dataclasses import dataclass
 
 from controller.eventlog.archive.directory import ArchiveDirectory
@@ -122,6 +122,8 @@ class ArchivedLog:
         self._limit_bytes = limit_bytes
         #: The most recent result of `measure_storage`, or None before the first call.
         self.last_storage: LogStorage | None = None
+        #: The first damage found since the process started or the log last passed verification, or empty.
+        self.damage = ""
         self._is_full = False
         #: Cached disk usage: segment count, uncompressed bytes, and file bytes at the last measurement.
         self._size_cache = (0, 0, 0)
@@ -143,6 +145,15 @@ class ArchivedLog:
         the file. It may raise LogError.
         """
         self._fetch_segment = fetch_segment
+
+    @contextmanager
+    def _recording_damage(self) -> Iterator[None]:
+        """Remember a LogCorrupt error, which would otherwise reach only the caller that happened to find it."""
+        try:
+            yield
+        except LogCorrupt as error:
+            self.damage = self.damage or str(error)
+            raise
 
     # Implements Log.
 
@@ -179,7 +190,8 @@ class ArchivedLog:
         """Implements Log.read. Each result comes either from the archive or from the store, never from both."""
         if first_offset >= self._start.next_offset:
             try:
-                return await self.store.read(first_offset, max_bytes)
+                with self._recording_damage():
+                    return await self.store.read(first_offset, max_bytes)
             except Trimmed:
                 self._start = await self.store.start()
         content = await self._load_content(first_offset)
@@ -189,7 +201,8 @@ class ArchivedLog:
         """Implements Log.hash_before. Raises `HashUnknown` if the offset is inside a pruned segment."""
         # Check the store first: after a restore, it may contain different commits at previously archived offsets.
         try:
-            return await self.store.hash_before(offset)
+            with self._recording_damage():
+                return await self.store.hash_before(offset)
         except Trimmed:
             self._start = await self.store.start()
         content = await self._load_content(offset)
@@ -272,8 +285,9 @@ class ArchivedLog:
     async def prepare_verification(self) -> None:
         """Drop all caches, and verify the data that reading every commit does not reach. Raises LogCorrupt."""
         self._content_cache.clear()
-        await self.store.drop_cache()
-        await self.store.records()
+        with self._recording_damage():
+            await self.store.drop_cache()
+            await self.store.records()
         for segment in self.untrimmed_segments():
             await self._load_content(segment.first)
 
@@ -312,7 +326,8 @@ class ArchivedLog:
         if self.archived_to < self.start:
             await self.fetch_back_to(self.archived_to)
         first_offset = self.archived_to
-        commits, is_full = await read_segment_commits(self.store, first_offset)
+        with self._recording_damage():
+            commits, is_full = await read_segment_commits(self.store, first_offset)
         if not is_full:
             return None
         hash_before = await self.hash_before(first_offset)
@@ -331,12 +346,13 @@ class ArchivedLog:
 
         `segment` must be the oldest untrimmed segment. Raises OSError, LogCorrupt, and the errors of StoredLog.trim.
         """
-        await asyncio.to_thread(self.directory.read, segment)
-        if await self.store.hash_before(segment.end) != segment.hash_after:
-            raise LogCorrupt(
-                f"segment {self.directory.segment_path(segment)} does not match the log's hash chain: it "
-                "belongs to a different history"
-            )
+        with self._recording_damage():
+            await asyncio.to_thread(self.directory.read, segment)
+            if await self.store.hash_before(segment.end) != segment.hash_after:
+                raise LogCorrupt(
+                    f"segment {self.directory.segment_path(segment)} does not match the log's hash chain: it "
+                    "belongs to a different history"
+                )
         start = Head(segment.end, segment.hash_after, segment.nonce)
         await self.store.trim(leadership, self._start, start)
         self._start = start
@@ -380,14 +396,15 @@ class ArchivedLog:
         segment = self._find_segment(offset)
         if segment is None:
             return None
-        try:
-            return segment, await asyncio.to_thread(self.directory.read_file, segment)
-        except (OSError, LogCorrupt):
-            # A pruned segment may have just replaced the file.
-            await self._refresh()
-            if self._find_segment(offset) == segment:
-                raise
-            return await self.read_segment_file(offset)
+        with self._recording_damage():
+            try:
+                return segment, await asyncio.to_thread(self.directory.read_file, segment)
+            except (OSError, LogCorrupt):
+                # A pruned segment may have just replaced the file.
+                await self._refresh()
+                if self._find_segment(offset) == segment:
+                    raise
+                return await self.read_segment_file(offset)
 
     async def fetch_back_to(self, offset: int) -> None:
         """Fetch missing segments from other replicas until the archive covers `offset`, or none are available.
@@ -421,15 +438,16 @@ class ArchivedLog:
 
     async def _load_content(self, offset: int) -> SegmentContent:
         """Return the content of the archived segment that contains `offset`. Raises LogCorrupt, LogUnavailable."""
-        try:
-            return await self._read_content(offset)
-        except (LogUnavailable, LogCorrupt):
-            # Another replica that shares the directory may have just replaced the file.
-            previous_segment = self._find_segment(offset)
-            await self._refresh()
-            if self._find_segment(offset) == previous_segment:
-                raise
-            return await self._read_content(offset)
+        with self._recording_damage():
+            try:
+                return await self._read_content(offset)
+            except (LogUnavailable, LogCorrupt):
+                # Another replica that shares the directory may have just replaced the file.
+                previous_segment = self._find_segment(offset)
+                await self._refresh()
+                if self._find_segment(offset) == previous_segment:
+                    raise
+                return await self._read_content(offset)
 
     async def _read_content(self, offset: int) -> SegmentContent:
         """Read the segment that contains `offset`, fetching it from another replica if necessary."""

@@ -185,6 +185,8 @@ class AuditService(ServicePart):
         async for _ in self._verify_pages(verification):
             yield _progress_response(verification)
         verdicts = verification.verdicts()
+        if isinstance(replica.log, ArchivedLog):
+            replica.log.damage = verification.log_error
         for verdict in verdicts:
             yield audit_pb2.VerifyAuditResponse(stream=verdict)
         if verification.log_error:

@@ -6,6 +6,7 @@ from controller.features.domains.lag_recorder import LagRecorder
 from controller.features.peers.api import ControllerService
 from controller.features.peers.bootstrap import Bootstrap
 from controller.features.peers.bundles import BundleMethods
+from controller.features.peers.child_mismatches import ChildMismatchRecorder
 from controller.features.peers.controller_list import ControllerList
 from controller.features.peers.event_log.api import EventLogMethods
 from controller.features.peers.key_rotation import KeyRotation
@@ -43,6 +44,8 @@ def install(host: Host) -> None:
     host.run_on_leader(RecoveryReconciler(replica))
     host.run_on_leader(PrunedValueReconciler(replica))
     host.run_on_leader(PeerLinkRecorder(replica, links))
+    if host.config.parent is not None:
+        host.run_on_leader(ChildMismatchRecorder(replica, links.verifier))
     directory = host.config.controller.data_dir / BUNDLES_DIRECTORY
     key = load_bundle_key(host.config.trust.bundle_key)
     bundles = BundleMethods(

@@ -21,7 +21,7 @@ from controller.fleet.state_view import (
     get_authority_table,
     get_effective_ms,
 )
-from federation.events.aspects import PEER_LINK
+from federation.events.aspects import CHILD_VERIFICATION, PEER_LINK
 from federation.events.identifiers import Key
 from federation.rules.authority import AuthorityTable
 from souverix.internal.v1 import facts_pb2
@@ -120,6 +120,19 @@ def recorded_link(state_view: StateView, hop: Hop) -> facts_pb2.PeerLink:
     if write is None or write.origin.controller != hop.near:
         return facts_pb2.PeerLink()
     return write.body()
+
+
+def get_mismatch_key(hop: Hop) -> Key[facts_pb2.ChildVerification]:
+    """Returns the key under which the parent `hop.near` records a state mismatch with its child."""
+    return Key(hop.domain, f"controllers/{hop.far}", CHILD_VERIFICATION)
+
+
+def has_recorded_mismatch(state_view: StateView, hop: Hop) -> bool:
+    """Returns whether the parent `hop.near` has recorded that its child's state differs from its own."""
+    return any(
+        write.origin.controller == hop.near and write.body().mismatch
+        for write in state_view.siblings(get_mismatch_key(hop))
+    )
 
 
 def parse_link_schedule(link: facts_pb2.PeerLink) -> Schedule | None:

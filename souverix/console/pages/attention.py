@@ -104,6 +104,7 @@ NEXT_STEPS = {
     "controller sync debt": _CONTROLLERS,
     "copies missing": _CONTROLLERS,
     "disk full": _CONTROLLERS,
+    "log damaged": _CONTROLLERS,
     "recovery mode": _CONTROLLERS,
     "root superseded": _CONTROLLERS,
     "state mismatch": _CONTROLLERS,

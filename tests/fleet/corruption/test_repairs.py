@@ -5,10 +5,13 @@ from __future__ import annotations
 import shutil
 import sqlite3
 from contextlib import closing
+from unittest.mock import patch
 
 import grpc
 import pytest
 
+from controller.eventlog.errors import LogCorrupt
+from controller.eventlog.sqlite_log import SqliteLog
 from controller.readmodel.store.connections import StoreFileCorrupt
 from tests.fleet.fleet import Controller, Fleet
 from tests.fleet.replication import (
@@ -74,7 +77,26 @@ def test_replay_of_a_damaged_log_is_rejected_and_the_state_is_kept(fleet: Fleet)
     fleet.advance(seconds=10)
 
     assert policies(root, "global") == {"sip": "release-AAAA"}
+    assert "log-damaged" in root.ctl("get attention").out
     assert "found 2 integrity errors" in root.ctl("audit verify", code=8).err
+
+
+def test_log_damage_is_reported_until_the_log_verifies(fleet: Fleet) -> None:
+    root = fleet.root
+    create_policy(root, "global/sip")
+    fleet.advance(seconds=10)
+
+    with patch.object(SqliteLog, "read", side_effect=LogCorrupt("bad sector")):
+        root.ctl("audit verify", code=8)
+    root.ctl("get audit")
+    fleet.advance(seconds=10)
+    [item] = root.attention("LOG_DAMAGED")
+    assert "bad sector" in item.cause
+    assert "restore a backup" in item.cause
+
+    root.ctl(item.next_step.removeprefix("souverixctl "))
+    fleet.advance(seconds=10)
+    assert not root.attention("LOG_DAMAGED")
 
 
 def test_commit_lost_from_the_wal_is_reported_before_the_witness_has_seen_it(fleet: Fleet) -> None:

@@ -1,4 +1,4 @@
-"""Detects low storage, failed or overdue backups, and content that is missing from replicas."""
+"""Detects low storage, a damaged log, failed or overdue backups, and content that is missing from replicas."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import math
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.disk import get_disk_space
 from controller.eventlog.port import StoreUsage
 from controller.features.attention.conditions import AttentionKind, Condition
@@ -120,6 +121,35 @@ def check_disk(controller: str, domain: str, disk: DiskSignal, now_ms: int) -> I
         )
         severity = Severity.CRITICAL if disk.log_used_fraction >= 1 else Severity.HIGH
         yield Condition(kind, domain, f"{subject}/log", severity, now_ms, message, _STATUS_COMMAND)
+
+
+LOG_DAMAGED = AttentionKind(
+    attention_pb2.ATTENTION_KIND_LOG_DAMAGED,
+    weight=25,
+    title="The event log of {id} is damaged",
+    group_title="{count} controllers in {domain} have a damaged event log",
+    group_next_step="get attention --kind log-damaged --domain {domain}",
+    has_start_time=False,
+    from_log=False,
+)
+
+
+@probe()
+def probe_log_damage(context: ProbeContext) -> Iterator[Condition]:
+    """Reports the damage that this replica has found while reading its event log or archive."""
+    log = context.replica.log
+    if isinstance(log, ArchivedLog) and log.damage:
+        yield Condition(
+            LOG_DAMAGED,
+            context.domain,
+            f"controllers/{context.controller}",
+            Severity.CRITICAL,
+            context.now_ms,
+            f"replica {context.replica.config.controller.replica} cannot read its whole event log: "
+            f"{log.damage}. Replace a damaged archive segment or etcd member; otherwise, restore a "
+            "backup. Then verify the log to close this item",
+            "souverixctl audit verify",
+        )
 
 
 BACKUP_OVERDUE = AttentionKind(
