@@ -57,7 +57,7 @@ class StalenessCause(StrEnum):
 
     #: The replica cannot reach its log.
     LOG = "log"
-    #: A link to another controller is down.
+    #: A link to another controller is down, or has not been in sync for long enough.
     LINK = "link"
     #: The links to other controllers are closed until the next scheduled sync.
     SCHEDULE = "schedule"
@@ -297,7 +297,7 @@ def _build_stale_read_error(reason: str, domains: list[str], message: str) -> Se
 def _explain_staleness(freshness: Freshness, domains: list[str]) -> str:
     if all(map(freshness.is_air_gapped, domains)):
         return "because of an air gap"
-    return "because a sync link is down"
+    return "because a sync link is down or has just reconnected"
 
 
 def _abbreviate(domains: list[str]) -> str:

@@ -41,7 +41,7 @@ from controller.rpc.services import LocalCalls, ServicePart
 from controller.scheduling.tasks import cancel_and_wait, get_task_error
 from controller.sync.bundle.ledger import BUNDLES_DIRECTORY, BundleLedger
 from controller.sync.bundle.ledger_handover import LedgerHandover
-from controller.sync.bundle.pending_changes import PendingChanges
+from controller.sync.bundle.pending_changes import PendingChanges, get_peer_positions
 from controller.sync.bundle.required_content import find_rollback_payloads
 from controller.sync.content.payload_authorizer import PayloadAuthorizer
 from controller.sync.content.replicated_payloads import ReplicatedPayloads
@@ -129,6 +129,9 @@ class Host:
         ledger = BundleLedger(config.controller.data_dir / BUNDLES_DIRECTORY)
         self.before_serving(lambda: asyncio.to_thread(ledger.load))
         replica.set_bundle_history(ledger.peer)
+        links.get_peer_positions = lambda peer: get_peer_positions(
+            replica.state, links, ledger, peer
+        )
         self.signals.provide(IncompleteBundle, ledger.list_incomplete_bundles)
         #: Holds the record of the bundles exchanged with each peer.
         self.ledger_handover = LedgerHandover(replica, ledger)

@@ -36,6 +36,7 @@ from controller.sync.schedules import SyncSchedules
 from controller.sync.verification import StateVerifier
 from federation.events.identifiers import StreamId
 from federation.sync.child_limits import ChildThrottle
+from federation.sync.lag import compute_sync_debt
 from federation.sync.link.transport import PeerPath
 from federation.sync.phases import SyncPhase
 from federation.sync.session import SyncSession
@@ -106,6 +107,8 @@ class Links:
         self.dial_now: Callable[[], None] = lambda: None
         #: Handles a tunnel request from a peer. Set by the tunnels feature.
         self.on_tunnel: Callable[[SessionDriver, TunnelRequest], None] = lambda *_: None
+        #: Returns the stream positions that a peer has acknowledged by bundle or sync session. Set by the host.
+        self.get_peer_positions: Callable[[str], dict[StreamId, int]] = lambda _: {}
 
     def attach(self, replica: Replica, blobs: BlobStore, local: LocalExecutor) -> None:
         """Completes initialization. This is a separate step because the replica and its links refer to each other."""
@@ -415,7 +418,14 @@ class Links:
         history = self._history.get(controller, _PeerHistory())
         session = self._last_session.get(controller)
         local_ms, now_ms = wall_ms(), monotonic_ms()
-        debt = session.debt(local_ms) if session is not None else None
+        if session is None:
+            debt = None
+        elif driver is None and self._replica.get_bundle_history(controller) is not None:
+            # The debt of a closed session omits the acknowledgements in later bundles.
+            scope, positions = session.scope, self.get_peer_positions(controller)
+            debt = compute_sync_debt(scope, positions, scope.is_sent, 0.0, local_ms)
+        else:
+            debt = session.debt(local_ms)
         view = PeerView(
             controller,
             domain,

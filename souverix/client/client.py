@@ -67,6 +67,7 @@ _WRITES_WITHOUT_REQUEST_ID = ("Delete", "Import", "Renew", "Request", "Rotate", 
 # Explanations for the staleness causes that a controller reports.
 _STALE_CAUSES = {
     "air-gap": "showing the last known state across an air gap",
+    "link": "a link is down or has just reconnected",
     "log": "the replica cannot reach its event log",
     "schedule": "a link is waiting for its next scheduled sync",
     "stall": "reports are not being recorded",
@@ -466,7 +467,7 @@ class AsyncClient:
         as_of = fields.get("souverix-as-of")
         if as_of is not None and address not in self._stale_addresses:
             self._stale_addresses.add(address)
-            cause = _STALE_CAUSES.get(fields.get("souverix-as-of-cause", ""), "a link is down")
+            cause = _STALE_CAUSES.get(fields.get("souverix-as-of-cause", ""), _STALE_CAUSES["link"])
             if domains := fields.get("souverix-as-of-domains"):
                 cause += f" (affects {domains})"
             age = "a domain has never synced" if as_of.startswith("1970-") else f"as of {as_of}"

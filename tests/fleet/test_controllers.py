@@ -157,9 +157,10 @@ def test_a_controller_has_no_mode_until_it_has_synced(fleet: Fleet) -> None:
     assert "AUTONOMOUS" in root.ctl("get overview zone").out
 
 
-def test_bundles_reduce_the_lag_of_a_peer_that_was_once_connected(fleet: Fleet) -> None:
+@pytest.mark.parametrize("mode", ["manual", "continuous"])
+def test_bundles_reduce_the_lag_of_a_peer_that_was_once_connected(fleet: Fleet, mode: str) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
-    root.ctl("set authority zone --sync manual")
+    root.ctl("set authority zone --sync", mode)
     fleet.advance(seconds=10)
     fleet.partition(zone)
     root.ctl("create policy global/sip --config app:port=5060 --yes")
@@ -172,3 +173,20 @@ def test_bundles_reduce_the_lag_of_a_peer_that_was_once_connected(fleet: Fleet) 
     [_, child] = root.api.ListControllers(controller_pb2.ListControllersRequest()).controllers
     assert child.HasField("sync_lag")
     assert max(peer.lag.behind.seconds, child.sync_lag.seconds) < 60
+
+    root.send_bundle(zone)
+    [parent, _] = zone.api.ListControllers(controller_pb2.ListControllersRequest()).controllers
+    assert parent.HasField("sync_lag")
+    assert parent.sync_lag.seconds < 60
+
+
+def test_staleness_warning_allows_for_a_link_that_has_just_reconnected(fleet: Fleet) -> None:
+    zone = fleet.add_controller("zone", fleet.add_controller("region", level="regional"))
+    zone.restart()
+    fleet.advance(seconds=3)
+
+    [peer] = zone.api.ListPeers(controller_pb2.ListPeersRequest()).peers
+    assert peer.state == controller_pb2.PEER_STATE_LIVE
+    assert "is down or has just reconnected" in zone.ctl("get policies --domain global").err
+    fleet.advance(seconds=20)
+    assert "may be stale" not in zone.ctl("get policies --domain global").err

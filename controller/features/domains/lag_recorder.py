@@ -94,7 +94,9 @@ class LagRecorder:
                 self._connected.add(controller)
             else:
                 since_ms = max(
-                    freshness.as_of_ms(domain) or 0, self._in_sync_s.get(controller, 0) * 1000
+                    freshness.as_of_ms(domain) or 0,
+                    self._in_sync_s.get(controller, 0) * 1000,
+                    freshness.get_last_bundle_ms(controller),
                 )
                 behind_ms = freshness.now_ms - since_ms
                 is_offline = (
@@ -106,9 +108,7 @@ class LagRecorder:
                     # The controller has never been seen, or is still within the connection grace period.
                     continue
             debt, waiting_events = debts.get(controller), None
-            air_gap = freshness.find_air_gap(domain)
-            # The debt of a closed session omits the acknowledgements in later bundles.
-            if debt is not None and not (air_gap and air_gap.is_by_bundle):
+            if debt is not None:
                 behind_ms, waiting_events = max(behind_ms, debt.behind_ms), debt.events
             lag = Lag(freshness.now_ms // 60_000, max(0, behind_ms) // 1000, waiting_events)
             yield controller, lag

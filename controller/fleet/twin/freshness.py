@@ -285,6 +285,13 @@ class Freshness:
             domain = record.parent
         return self.find_air_gap(domain)
 
+    def get_last_bundle_ms(self, peer: str) -> int:
+        """Returns when a peer created its last imported bundle, or 0. An idle parent's bundle has no recent event."""
+        history = self._get_bundle_history(peer) or bundle_pb2.LedgerPeer()
+        create_ms: int = history.imported_create_time.ToMilliseconds()
+        import_ms: int = history.import_time.ToMilliseconds()
+        return min(create_ms, import_ms)
+
     def is_air_gapped(self, domain: str) -> bool:
         """Returns whether a domain's controller is unreachable only because of an air gap that is not overdue."""
         air_gap = self.find_air_gap(domain)
@@ -468,9 +475,7 @@ class Freshness:
         if history is not None and history.HasField("import_time"):
             import_ms = history.import_time.ToMilliseconds()
             is_by_bundle = import_ms + PROPAGATION_DELAY_S * 1000 >= last_sync_ms
-            # A bundle from an idle parent contains no recent event.
-            create_ms = min(history.imported_create_time.ToMilliseconds(), import_ms)
-            last_sync_ms = max(last_sync_ms, create_ms)
+            last_sync_ms = max(last_sync_ms, self.get_last_bundle_ms(hop.far))
         overdue_ms = (last_sync_ms or self._get_create_ms(hop.domain)) + allowance_ms
         return AirGap(
             hop,

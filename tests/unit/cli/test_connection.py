@@ -184,7 +184,8 @@ async def test_stale_replica_warns_once_and_current_reads_can_be_required(
     controller.initial_metadata = (("souverix-as-of", "2026-03-01T10:00:00.000Z"),)
     ran = await ctl("get", "peers", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.OK
-    assert "may be stale (as of 2026-03-01T10:00:00.000Z): a link is down\n" in ran.err
+    cause = "a link is down or has just reconnected"
+    assert f"may be stale (as of 2026-03-01T10:00:00.000Z): {cause}\n" in ran.err
     await ctl("get", "peers", "--current", "--server", controller.address)
     demands = [call.metadata.get("souverix-read") for call in controller.calls]
     assert demands == [None, "current"]
