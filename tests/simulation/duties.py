@@ -48,7 +48,8 @@ def perform(replica: Replica, applied: AppliedCommit | None) -> None:
     if (
         applied is None
         or applied.authority_changed
-        or any(key.aspect == "authority_release" for key in applied.keys)
+        # A moving site cannot write. The real reconciler retries until the move is cancelled.
+        or any(key.aspect in ("authority_release", "domain_move") for key in applied.keys)
     ):
         me = replica.controller.name
         if find_pending_releases(state, me) or find_pending_completions(state, me):
