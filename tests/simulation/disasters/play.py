@@ -6,6 +6,7 @@ import gc
 from collections.abc import Callable
 from functools import partial
 
+from controller.fleet.recovery import is_recovering
 from federation.events.identifiers import StreamId
 from federation.writes.stream_revocation import Position
 from tests.simulation import invariants
@@ -98,13 +99,26 @@ class _Story:
                     self._settle()
             self._settle()
             self._review(positions)
-        follow_attention_items(fleet, self._settle)
+        settle = partial(self._settle_and_exclude, positions)
+        follow_attention_items(fleet, settle)
         for zone in fleet.zones:
             if self._is_unknown(zone):
                 administrator.rejoin(zone)
-                follow_attention_items(fleet, self._settle)
+                follow_attention_items(fleet, settle)
         self._checks.check_recovered()
         self._checks.restored_incarnation = None
+
+    def _settle_and_exclude(self, positions: dict[StreamId, Position]) -> None:
+        """Settles, and reviews the members if a rollback that has undone a decision is detected only now.
+
+        The operator who follows attention items does not know these decisions, and would confirm every member.
+        """
+        self._settle()
+        leader = leader_of(self._fleet.victim)
+        if is_recovering(leader.state, leader.identity) and any(
+            each.is_undone(leader.state) for each in self._administrator.withdrawals
+        ):
+            self._run(partial(self._administrator.confirm, positions))
 
     def _back_up(self) -> tuple[dict[Controller, Backup], dict[StreamId, Position]]:
         """Returns the backups of the controllers that will be restored, and the victim's stream positions."""
