@@ -146,6 +146,10 @@ class ArchivedLog:
         """
         self._fetch_segment = fetch_segment
 
+    def record_verification(self, error: str) -> None:
+        """Replace the known damage with the result of a complete verification. `error` is empty if it passed."""
+        self.damage = error
+
     @contextmanager
     def _recording_damage(self) -> Iterator[None]:
         """Remember a LogCorrupt error, which would otherwise reach only the caller that happened to find it."""

@@ -186,7 +186,7 @@ class AuditService(ServicePart):
             yield _progress_response(verification)
         verdicts = verification.verdicts()
         if isinstance(replica.log, ArchivedLog):
-            replica.log.damage = verification.log_error
+            replica.log.record_verification(verification.log_error)
         for verdict in verdicts:
             yield audit_pb2.VerifyAuditResponse(stream=verdict)
         if verification.log_error:
