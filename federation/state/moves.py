@@ -155,26 +155,43 @@ def stream_name(origin: Origin, lane: Lane) -> str:
     return f"{origin.controller}/{origin.incarnation}/{int(lane)}"
 
 
-def is_after_cutoff(move: DomainMove, origin: Origin, lane: Lane, sequence: int) -> bool:
-    """Returns whether an event in the source domain was written too late to be copied to the successor.
+def is_after_cutoff(
+    state: FederationState, move: DomainMove, origin: Origin, lane: Lane, sequence: int
+) -> bool:
+    """Returns whether an event in the source domain may have been written too late to be copied to the successor.
+
+    A sequence number proves nothing to a coordinator that has lost events. For example, a former parent's cutoff is
+    event 5, and the coordinator's backup ends at event 2. The former parent can now sign different events 3 to 5. Such
+    a coordinator therefore copies from the stream only while it ends with the chain hash that the move recorded.
 
     Args:
+        state: The coordinator's state.
         move: The move. The cutoff applies only once the move is complete.
         origin: The event's writer. All events from a writer that the move does not list are too late.
         lane: The event's lane.
         sequence: The event's sequence number.
     """
-    return (
-        move.phase == MOVE_PHASE_DONE
-        and origin.controller not in (*move.open_writers, *move.lasting_writers)
-        and sequence > move.source_ends.get(stream_name(origin, lane), 0)
+    has_cutoff = origin.controller not in (*move.open_writers, *move.lasting_writers)
+    if move.phase != MOVE_PHASE_DONE or not has_cutoff:
+        return False
+    name = stream_name(origin, lane)
+    return sequence > move.source_ends.get(name, 0) or (
+        name in move.source_hashes
+        and not ends_at_cutoff(state, move, StreamId(move.source, origin, lane))
+        and may_have_lost_events(state)
     )
 
 
-def is_before_cutoff(move: DomainMove | None, write: Write) -> bool:
+def ends_at_cutoff(state: FederationState, move: DomainMove, stream: StreamId) -> bool:
+    """Returns whether a former parent's stream ends with the chain hash that the move recorded."""
+    name = stream_name(stream.origin, stream.lane)
+    return move.source_hashes.get(name) == state.chain_hash(stream)
+
+
+def is_before_cutoff(state: FederationState, move: DomainMove | None, write: Write) -> bool:
     """Returns whether a write was made early enough to be copied by the domain move. True if `move` is None."""
     return move is None or not is_after_cutoff(
-        move, write.origin, write.aspect.lane, write.sequence
+        state, move, write.origin, write.aspect.lane, write.sequence
     )
 
 
@@ -219,15 +236,22 @@ def list_source_ends(
     state: FederationState, move: DomainMove, writers: Collection[str]
 ) -> dict[str, int]:
     """Returns the last applied sequence number of each of the writers' streams in the source, by `stream_name`."""
+    return {
+        stream_name(stream.origin, stream.lane): state.streams[stream].applied
+        for stream in list_source_streams(state, move, writers)
+    }
+
+
+def list_source_streams(
+    state: FederationState, move: DomainMove, writers: Collection[str]
+) -> list[StreamId]:
+    """Returns the writers' streams in the source that get a cutoff."""
     streams = sorted(
         stream
         for stream in state.stream_directory.list_streams([move.source])
         if stream.origin.controller in writers and stream.lane is not Lane.AUDIT
     )
-    return {
-        stream_name(stream.origin, stream.lane): state.streams[stream].applied
-        for stream in streams[-MAX_ENDED_STREAMS:]
-    }
+    return streams[-MAX_ENDED_STREAMS:]
 
 
 def is_copy_lost(state: FederationState, source: str, write: Write, new_key: Key) -> bool:

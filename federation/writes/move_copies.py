@@ -94,12 +94,14 @@ COPIED_KINDS: Final = sorted(
 MAX_NODE_BATCH_BYTES: Final = 128 * 1024
 
 
-def find_nodes_to_move(reader: ValueReader, move: DomainMove, subjects: Iterable[str]) -> list[str]:
+def find_nodes_to_move(
+    state: FederationState, reader: ValueReader, move: DomainMove, subjects: Iterable[str]
+) -> list[str]:
     """Returns the nodes that must move to the successor or, if the move is cancelled, return to the source.
 
-    Deleted nodes are included to keep their IDs reserved.
+    Placements are read through `reader`. Deleted nodes are included to keep their IDs reserved.
     """
-    return [subject for subject in subjects if _must_move(reader, move, subject)]
+    return [subject for subject in subjects if _must_move(state, reader, move, subject)]
 
 
 def find_incomplete_nodes(state: FederationState, subjects: Iterable[str]) -> list[str]:
@@ -109,7 +111,7 @@ def find_incomplete_nodes(state: FederationState, subjects: Iterable[str]) -> li
     return [subject for subject in subjects if find_late_writes(state, state.controller, subject)]
 
 
-def _must_move(reader: ValueReader, move: DomainMove, subject: str) -> bool:
+def _must_move(state: FederationState, reader: ValueReader, move: DomainMove, subject: str) -> bool:
     write = reader.winner(Key(move.source, subject, PLACEMENT))
     if write is None:
         return False
@@ -120,7 +122,7 @@ def _must_move(reader: ValueReader, move: DomainMove, subject: str) -> bool:
     is_arrival_lost = domain == move.successor and not reader.winner(
         Key(domain, subject, PLACEMENT)
     )
-    return (domain == move.source or is_arrival_lost) and is_before_cutoff(move, write)
+    return (domain == move.source or is_arrival_lost) and is_before_cutoff(state, move, write)
 
 
 def _return_node(proposal: Proposal, move: DomainMove, subject: str) -> None:
@@ -154,7 +156,7 @@ def move_nodes(
     for index, subject in enumerate(subjects):
         if index and proposal.size > MAX_NODE_BATCH_BYTES:
             return subjects[index:]
-        if not _must_move(proposal, move, subject):
+        if not _must_move(proposal.state, proposal, move, subject):
             continue
         source, target = move.source, move.successor
         arrival = PLACEMENT.read(proposal, target, subject)
@@ -188,7 +190,7 @@ def declarations_to_copy(state: FederationState, move: DomainMove) -> list[tuple
         if aspect in COPIED_ASPECTS
         and (key := Key(move.source, subject, aspect)) != source_existence
         for write in siblings
-        if is_before_cutoff(move, write)
+        if is_before_cutoff(state, move, write)
         and (
             write.sequence > move.copied.get(_stream_key(write), 0)
             or is_copy_lost(state, move.source, write, _get_successor_key(move, key))

@@ -35,9 +35,11 @@ from federation.state.moves import (
     is_source_acknowledged,
     iter_move_records,
     list_source_ends,
+    list_source_streams,
     move_key,
     read_reply,
     reply_key,
+    stream_name,
 )
 from federation.state.name_collisions import find_domains_with_collision
 from federation.state.retirement import find_retirement
@@ -401,6 +403,9 @@ def close_writers(proposal: Proposal, move: DomainMove, writers: Collection[str]
     """Records the final stream positions of `writers` in `move`, so that their later writes are not copied."""
     move.open_writers[:] = [writer for writer in move.open_writers if writer not in writers]
     move.source_ends.update(list_source_ends(proposal.state, move, writers))
+    for stream in list_source_streams(proposal.state, move, writers):
+        name = stream_name(stream.origin, stream.lane)
+        move.source_hashes[name] = proposal.state.chain_hash(stream)
     _publish(proposal, move)
 
 

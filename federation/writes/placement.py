@@ -123,7 +123,9 @@ def move_node(
     for aspect in MOVED_ASPECTS:
         old_key = Key(old_domain, subject, aspect)
         siblings = tuple(
-            write for write in proposal.siblings(old_key) if is_before_cutoff(domain_move, write)
+            write
+            for write in proposal.siblings(old_key)
+            if is_before_cutoff(proposal.state, domain_move, write)
         )
         if aspect == NODE_ASSIGNMENT and assignment is not None:
             proposal.write(
@@ -229,7 +231,7 @@ def find_late_writes(
                     has_arrived
                     and is_copy_lost(state, domain, sibling, key._replace(domain=new_domain))
                 )
-                if is_due and is_before_cutoff(find_completed_move(state, domain), sibling):
+                if is_due and is_before_cutoff(state, find_completed_move(state, domain), sibling):
                     uncopied_writes.append((key, sibling))
     return uncopied_writes
 
@@ -365,7 +367,9 @@ def repeat_arrival(
             write(*new_key, assignment, unconfirmed=True)
             continue
         siblings = tuple(
-            value for value in proposal.siblings(old_key) if is_before_cutoff(domain_move, value)
+            value
+            for value in proposal.siblings(old_key)
+            if is_before_cutoff(proposal.state, domain_move, value)
         )
         context = context_after(proposal.siblings(new_key))
         for sibling in siblings:

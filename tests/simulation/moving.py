@@ -241,7 +241,7 @@ class Moving:
                 world.after(world.between(0, 150), self._write)
         subjects = list(state.iter_subjects(move.source, "nodes"))
         if moves.is_moving_nodes(state, move) and (
-            left := find_nodes_to_move(state, move, subjects)
+            left := find_nodes_to_move(state, state, move, subjects)
         ):
             # One node in a commit, so that crashes come between them.
             replica.submit(
@@ -368,7 +368,7 @@ class Moving:
         """Returns whether a writer that had forgotten the move wrote after its cutoff (`writes-not-moved`)."""
         placements = state.siblings(Key(key.domain, key.subject, PLACEMENT))
         return self._has_lost_records() and not all(
-            is_before_cutoff(move, write) for write in (*state.siblings(key), *placements)
+            is_before_cutoff(state, move, write) for write in (*state.siblings(key), *placements)
         )
 
     def check_intrusions(self) -> None:

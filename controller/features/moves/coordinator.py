@@ -78,7 +78,7 @@ class MoveCoordinator(Reconciler[int]):
             pending_nodes = await scan_nodes(
                 self.state,
                 move.source,
-                lambda scan, subjects: find_nodes_to_move(scan, move, subjects),
+                lambda scan, subjects: find_nodes_to_move(self.state, scan, move, subjects),
             )
             if pending_nodes:
                 can_move = is_fully_processed(self.state, move.source)

@@ -17,6 +17,7 @@ from controller.replica.reconciler import Reconciler, ReconcileResult
 from federation.events.aspects import PLACEMENT
 from federation.events.clock import hlc_to_ms
 from federation.state.applied import AppliedCommit
+from federation.state.moves import ends_at_cutoff, find_completed_move
 from federation.writes.placement import (
     copy_late_writes,
     find_late_writes,
@@ -71,6 +72,11 @@ class LateWriteReconciler(Reconciler[str]):
         self.queue.add_all(
             node for node in applied.nodes() if len(domains_by_subject.get(node, ())) > 1
         )
+        for stream in applied.streams:
+            move = find_completed_move(self.state, stream.domain)
+            if move is not None and ends_at_cutoff(self.state, move, stream):
+                # The stream's earlier events could not be verified when they returned.
+                self.queue.scan(self._scan_nodes)
         own_origin = self.replica.identity.origin
         if any(
             stream.origin.controller == own_origin.controller and stream.origin != own_origin

@@ -46,8 +46,10 @@ class CompromisePropagator(Reconciler[str]):
     ) -> tuple[str, int] | None:
         """Returns the rotation ID and time of a compromise that the successor has not recorded yet, if any."""
         for write in self.state.siblings(trust_key(move.source)):
+            if not is_before_cutoff(self.state, move, write):
+                continue
             source = DomainTrust.parse(write.body())
-            for key, withdrawn in source.withdrawn.items() if is_before_cutoff(move, write) else ():
+            for key, withdrawn in source.withdrawn.items():
                 if withdrawn.compromised_ms is not None and successor.is_uncompromised_key(key):
                     return source.rotation.id, withdrawn.compromised_ms
         return None

@@ -135,6 +135,37 @@ def test_coordinator_waits_for_writes_that_arrive_after_a_former_parents_confirm
     assert "policies/p1" in root.state.iter_subjects("new", "policies")
 
 
+@pytest.mark.parametrize("rewritten_count", [0, 1, 2, 3])
+def test_restored_coordinator_copies_only_a_former_parents_original_writes(
+    site: Site, rewritten_count: int
+) -> None:
+    root, region = site.root, site.region
+    site.finish()
+    root_backup, region_backup = len(root.commits), len(region.commits)
+    for _ in range(2):
+        region.write_policy("zone", "original", unconfirmed=True)
+    root.receive_from(region)
+    root.submit(lambda p: moves.close_writers(p, site.move, [region.name]))
+    closing_runs = root.commits[-1].runs
+    root.set_back(root_backup)
+    root.go_on_after(root.identity.incarnation)
+    root.write_policy(ROOT, "written after the restore")
+    for run in closing_runs:
+        root.receive("new-control", run)
+    assert not site.move.open_writers
+    if rewritten_count:
+        region.set_back(region_backup)
+    for _ in range(rewritten_count):
+        region.write_policy("zone", "rewritten", unconfirmed=True)
+
+    root.receive_from(region)
+    site.coordinate()
+
+    assert "policies/p1" in root.state.iter_subjects("zone", "policies")
+    is_copied = "policies/p1" in root.state.iter_subjects("new", "policies")
+    assert is_copied == (not rewritten_count)
+
+
 def test_controller_forged_by_a_former_parent_cannot_write_for_the_successor(
     site: Site,
 ) -> None:

@@ -182,7 +182,7 @@ def _check_late_writes(context: ProbeContext, move: DomainMove) -> Iterator[Cond
         stream.origin.controller
         for stream, progress in ((stream, state.streams[stream]) for stream in streams)
         if stream.lane is not Lane.AUDIT
-        and is_after_cutoff(move, stream.origin, stream.lane, progress.applied)
+        and is_after_cutoff(state, move, stream.origin, stream.lane, progress.applied)
         and (progress.index.commit_time_ms(progress.applied) or 0) > window_start_ms
     ]
     if late_writers:
@@ -192,7 +192,8 @@ def _check_late_writes(context: ProbeContext, move: DomainMove) -> Iterator[Cond
             f"domains/{move.source}",
             Severity.HIGH,
             context.now_ms,
-            f"{min(late_writers)} wrote to {move.source} after the move was closed, and those changes were "
-            f"not copied; reapply any that are still needed in {move.successor}",
+            f"{min(late_writers)} wrote to {move.source} after the move was closed, or its writes there cannot be "
+            f"verified since a restore. Such changes are not copied; reapply any that are still needed in "
+            f"{move.successor}",
             f"souverixctl get audit --domain {move.source}",
         )
