@@ -32,6 +32,7 @@ from controller.eventlog.errors import LogError
 from controller.replica.pruning_worker import PruningJob, RetentionCutoff
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import PacedClock, boot_clock_ms
+from controller.scheduling.tasks import acquire_in_thread
 from federation.state.state import FederationState
 from federation.storage.retention import can_prune_stream
 from souverix.internal.v1 import event_pb2
@@ -106,7 +107,7 @@ class ArchivePruner:
         if not self._log.segments:
             return
         expiry_time_ms = await self._get_expiry_time_ms(now_ms, boot_ms)
-        lock = await asyncio.to_thread(self._log.directory.try_lock)
+        lock = await acquire_in_thread(self._log.directory.try_lock)
         with lock or nullcontext():
             # Another replica may have pruned events that are under a hold on this replica. Keep the replaced files in
             # that case, because they contain the only copy.

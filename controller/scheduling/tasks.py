@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from pathlib import Path
-from typing import Any, BinaryIO, Literal, NoReturn
+from typing import Any, BinaryIO, Literal, NoReturn, TypeVar
 
 from souverix.tasks import coroutine_name
+
+_File = TypeVar("_File", bound=BinaryIO | None)
 
 #: Interval at which cancellation is repeated. A cancellation can be lost if the awaited operation completes at the same
 #: moment (`asyncio.wait_for` before Python 3.12).
@@ -72,7 +74,12 @@ def get_task_error(task: asyncio.Task[Any]) -> BaseException | None:
 
 async def open_in_thread(path: Path, mode: Literal["rb", "wb"]) -> BinaryIO:
     """Opens a file without blocking the event loop, and closes it if the caller is cancelled. Raises `OSError`."""
-    open_future = asyncio.get_running_loop().run_in_executor(None, lambda: path.open(mode))
+    return await acquire_in_thread(lambda: path.open(mode))
+
+
+async def acquire_in_thread(open_file: Callable[[], _File]) -> _File:
+    """Calls `open_file` in a thread. If the caller is cancelled, closes the file, which releases any lock on it."""
+    open_future = asyncio.get_running_loop().run_in_executor(None, open_file)
     try:
         return await asyncio.shield(open_future)
     except asyncio.CancelledError:
@@ -81,5 +88,5 @@ async def open_in_thread(path: Path, mode: Literal["rb", "wb"]) -> BinaryIO:
 
 
 def _close_unclaimed(open_future: asyncio.Future[Any]) -> None:
-    if open_future.exception() is None:
-        open_future.result().close()
+    if open_future.exception() is None and (file := open_future.result()) is not None:
+        file.close()

@@ -404,6 +404,26 @@ async def test_replicas_prune_a_shared_archive_one_at_a_time(leader: Compacting)
     assert leader.log.segments[0].level
 
 
+async def test_pruning_releases_its_lock_if_it_is_cancelled_while_locking(
+    leader: Compacting, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await archived(leader, 60)
+    loop, lock = asyncio.get_running_loop(), leader.log.directory.try_lock()
+    assert lock is not None
+
+    def cancel_and_lock(_: object) -> object:
+        loop.call_soon_threadsafe(pruning.cancel)
+        return lock
+
+    monkeypatch.setattr(type(leader.log.directory), "try_lock", cancel_and_lock)
+    pruning = asyncio.create_task(look(kept(leader), 31))
+    await asyncio.wait([pruning])
+    await asyncio.sleep(1)
+
+    assert pruning.cancelled()
+    assert lock.closed
+
+
 async def test_a_clock_that_is_years_ahead_for_a_week_removes_nothing(leader: Compacting) -> None:
     before = await archived(leader, 150)
     retained = kept(leader)
