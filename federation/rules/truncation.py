@@ -10,11 +10,13 @@ Truncation is logical: the dropped events stay in their commits, and replay filt
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import NamedTuple
 
+from federation.events.aspects import AUDIT
 from federation.events.causality import covers
 from federation.events.chain import is_collapsed
 from federation.events.codec import Write, stream_from_message
@@ -200,15 +202,36 @@ class ReappendQueue:
         #: Offset of the commit that truncated the streams.
         self.truncation_offset = 0
         self.masked_writes: dict[Key, MaskedWrite] = {}
+        #: By truncation offset, stream and key: the sequence numbers of the dropped writes, in ascending order.
+        self._sequences: dict[int, dict[tuple[StreamId, Key], list[int]]] = {}
 
     def __bool__(self) -> bool:
         return bool(self._offsets or self.masked_writes)
 
-    def record_dropped(self, offset: int, truncation_offset: int) -> None:
+    def record_dropped(
+        self, offset: int, truncation_offset: int, stream: StreamId, writes: Iterable[Write | None]
+    ) -> None:
         """Records that the truncation at `truncation_offset` drops a local run from the commit at `offset`."""
         offsets = self._waiting.setdefault(truncation_offset, [])
         if not offsets or offsets[-1] != offset:
             offsets.append(offset)
+        sequences = self._sequences.setdefault(truncation_offset, {})
+        for write in writes:
+            if write is not None and write.aspect != AUDIT:
+                key = Key(stream.domain, write.subject, write.aspect)
+                sequences.setdefault((stream, key), []).append(write.sequence)
+
+    def count_concurrent(self, stream: StreamId, write: Write) -> int:
+        """Returns how many of the stream's earlier dropped writes to the same key `write` did not supersede.
+
+        For example, a move copies a node's concurrent values into one stream, where they remain concurrent.
+        """
+        key = Key(stream.domain, write.subject, write.aspect)
+        sequences = self._sequences.get(self.truncation_offset, {}).get((stream, key), [])
+        seen_sequence = dict(write.context).get(write.origin, 0)
+        return max(
+            0, bisect_right(sequences, write.sequence - 1) - bisect_right(sequences, seen_sequence)
+        )
 
     def start(self, truncation_offset: int) -> None:
         """Queues the events that a truncation dropped. Called when replay reaches the truncation's commit."""
@@ -225,6 +248,8 @@ class ReappendQueue:
         """Records that all commits before `offset`, and the first `event_count` events at `offset`, are reappended."""
         while self._offsets and self._offsets[0] < offset:
             self._offsets.popleft()
+        if not self._offsets:
+            self._sequences.pop(self.truncation_offset, None)
         self._events_done = event_count
         self._start_next()
 

@@ -311,9 +311,10 @@ class FederationState:
             if stream in truncated_late:
                 continue
             if dropped_by is not None:
+                writes = decode_run(self.decoder, stream, run).writes
                 if stream.origin.controller == self.controller:
-                    self.reappend_queue.record_dropped(offset, dropped_by)
-                self.dropped.add(stream.domain, decode_run(self.decoder, stream, run).writes)
+                    self.reappend_queue.record_dropped(offset, dropped_by, stream, writes)
+                self.dropped.add(stream.domain, writes)
                 continue
             received_run = (
                 prepared_runs.get((stream, run.first_sequence)) if prepared_runs else None

@@ -478,8 +478,8 @@ class Proposal:
             dropped_write: The write to append again.
             common_sequence: The last sequence number that the truncation kept. Later events are removed from the causal
                 context.
-            supersedes_reappended: Whether the copy supersedes the key's previously reappended events. This requires all
-                events to be reappended before anything else is written.
+            supersedes_reappended: Whether the copy supersedes the reappended events that the original superseded. This
+                requires all events to be reappended before anything else is written.
 
         Raises:
             SigningKeyNotActive: If this controller cannot currently sign events.
@@ -492,12 +492,10 @@ class Proposal:
         seen_sequences = {dot.origin: dot.sequence for dot in dropped_write.context}
         if seen_sequences.get(dropped_write.origin, 0) > common_sequence:
             seen_sequences[dropped_write.origin] = common_sequence
-            last_reappended = max(
-                (sibling.sequence for sibling in siblings if sibling.origin == self._origin),
-                default=0,
-            )
-            if last_reappended and supersedes_reappended:
-                seen_sequences[self._origin] = last_reappended
+            reappended = sorted(each.sequence for each in siblings if each.origin == self._origin)
+            concurrent_count = self.state.reappend_queue.count_concurrent(stream, dropped_write)
+            if supersedes_reappended and len(reappended) > concurrent_count:
+                seen_sequences[self._origin] = reappended[-1 - concurrent_count]
         context = tuple(
             sorted(
                 Dot(origin, last_sequence)
