@@ -315,6 +315,9 @@ class FederationState:
                 if stream.origin.controller == self.controller:
                     self.reappend_queue.record_dropped(offset, dropped_by, stream, writes)
                 self.dropped.add(stream.domain, writes)
+                self.voided.check_dropped(
+                    stream, writes, truncations.last_in_common(stream, dropped_by)
+                )
                 continue
             received_run = (
                 prepared_runs.get((stream, run.first_sequence)) if prepared_runs else None
@@ -362,6 +365,9 @@ class FederationState:
         if repair.truncations:
             self.validity.truncate(parse_truncations(commit))
             self.reappend_queue.start(commit.offset)
+            self.voided.finish_dropped(
+                stream_from_message(each.stream) for each in repair.truncations
+            )
             applied_commit.authority_changed = True
         if repair.HasField("reappended"):
             self.reappend_queue.record_progress(repair.reappended.offset, repair.reappended.events)

@@ -21,7 +21,7 @@ from federation.events.codec import (
     stream_from_message,
     stream_to_message,
 )
-from federation.events.identifiers import Key, StreamId
+from federation.events.identifiers import Dot, Key, StreamId
 from federation.events.merge import context_after
 from federation.rules.authority import AuthorityTable
 from federation.rules.keys import KEY_NOT_VALID, KEY_UNKNOWN
@@ -43,10 +43,12 @@ class VoidedEvents:
         self.streams: dict[StreamId, int] = {}
         #: The subjects of the voided authority records and key grants.
         self.grants: set[str] = set()
-        #: The writes that void events had superseded, and that may be pruned (see `federation.writes.pruned_values`).
+        #: The possibly pruned writes that void or dropped events had superseded (`federation.writes.pruned_values`).
         self.missing_predecessors: dict[Key, CausalContext] = {}
         #: The streams in which void events are pruned.
         self._pruned_streams: set[StreamId] = set()
+        #: The keys of each stream's dropped events, until the replay reaches the truncation.
+        self._dropped_keys: dict[StreamId, set[Key]] = {}
         self._revisions: set[str] = set()
         self._table = table
         self._stream_states = stream_states
@@ -95,10 +97,36 @@ class VoidedEvents:
                 and source in self.streams
                 and source not in self._pruned_streams
             )
-            if not (is_checked or covers(context_after(self._table.siblings(key)), dot)):
-                self.missing_predecessors[key] = join(
-                    [(self.missing_predecessors.get(key, ()), dot)]
-                )
+            if not is_checked:
+                self._note_if_missing(key, dot)
+
+    def check_dropped(
+        self, stream: StreamId, writes: Iterable[Write | None], common_sequence: int
+    ) -> None:
+        """Notes the missing writes up to `common_sequence` that were superseded by events dropped in a fork repair.
+
+        Only the same stream matters, because pruning keeps each stream's last write to a key.
+        """
+        if stream.lane not in PRUNABLE_LANES or not common_sequence:
+            return
+        checked_keys = self._dropped_keys.setdefault(stream, set())
+        for write in filter(None, writes):
+            key = Key(stream.domain, write.subject, write.aspect)
+            seen_sequence = dict(write.context).get(write.origin, 0)
+            # A dropped predecessor has been checked already, unless it is pruned.
+            if seen_sequence and (seen_sequence <= common_sequence or key not in checked_keys):
+                self._note_if_missing(key, Dot(write.origin, min(seen_sequence, common_sequence)))
+            checked_keys.add(key)
+
+    def finish_dropped(self, streams: Iterable[StreamId]) -> None:
+        """Records that `check_dropped` has seen all events that a truncation of `streams` dropped."""
+        for stream in streams:
+            self._dropped_keys.pop(stream, None)
+
+    def _note_if_missing(self, key: Key, dot: Dot) -> None:
+        if not covers(context_after(self._table.siblings(key)), dot):
+            self.missing_predecessors[key] = join([(self.missing_predecessors.get(key, ()), dot)])
+            self.events.change_count += 1
 
     def add_dependents(self, blocked: Mapping[StreamId, StreamState], tree: AuthorityTable) -> None:
         """Tracks the events of the `blocked` streams that wait for a voided grant, directly or through one another.

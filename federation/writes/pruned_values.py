@@ -1,8 +1,9 @@
-"""Recovers values that a revocation has made current again, but that a controller has already pruned.
+"""Recovers values that a revocation or fork repair has made current again, but that a controller has already pruned.
 
 For example, a disconnected zone replaces a node's tags, and later prunes the old value. Its parent never received the
 new value, so revoking the zone voids it. The parent now has the old tags, while the zone has none. Retention periods
-differ between controllers, so the revoking controller cannot rule this out.
+differ between controllers, so the revoking controller cannot rule this out. A fork repair has the same effect if it
+drops the new value, and the writer can no longer reappend it.
 
 1. The zone notices that a void event refers to a write that it lacks (`VoidedEvents.missing_predecessors`), and
    publishes a `PrunedValueRequest`.
@@ -10,7 +11,8 @@ differ between controllers, so the revoking controller cannot rule this out.
    supersedes the original, so all controllers end up with the same writes.
 
 A copy would survive the revocation of the original's writer. To keep a compromised controller from having its writes
-copied, a controller copies only writes that it received before a revocation, and ignores revoked requesters.
+copied, a controller copies another's writes only if it received them before a revocation, and ignores revoked
+requesters. After a fork repair, the writer itself makes the copy, which its revocation would void like the original.
 """
 
 from __future__ import annotations
@@ -22,7 +24,8 @@ from federation.events.aspects import PRUNED_VALUE_REQUEST, STREAM_SEALED
 from federation.events.causality import covers
 from federation.events.chain import PRUNABLE_LANES
 from federation.events.codec import ASPECTS, Write, context_from_messages, dot_to_message
-from federation.events.identifiers import Dot, Identity, Key, StreamId
+from federation.events.identifiers import Dot, Identity, Key, Origin, StreamId
+from federation.events.incarnations import get_generation
 from federation.events.merge import context_after
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal, is_preempted
@@ -106,9 +109,23 @@ def _find_requested(state: FederationState, identity: Identity, request_key: Key
         for write in state.siblings(key)
         if covers(wanted, write.dot)
         and not covers(known, write.dot)
-        and _get_offset(state, domain, write) <= _find_last_revocation(state, domain)
+        and (
+            _is_earlier_incarnation(write.origin, identity)
+            or _get_offset(state, domain, write) <= _find_last_revocation(state, domain)
+        )
         and _can_write(state, identity, key)
     ]
+
+
+def _is_earlier_incarnation(origin: Origin, identity: Identity) -> bool:
+    """Returns whether `origin` is this controller before a rollback, in the same key generation.
+
+    A copy belongs to the current incarnation, so no request can have it copied again.
+    """
+    return (
+        origin.controller == identity.controller
+        and get_generation(identity.incarnation) <= origin.incarnation < identity.incarnation
+    )
 
 
 def _find_last_revocation(state: FederationState, domain: str) -> int:

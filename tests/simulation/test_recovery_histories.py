@@ -28,6 +28,7 @@ from tests.simulation.moving import Moving
 from tests.simulation.namesakes import NODE
 from tests.simulation.network import DOWN, UP
 from tests.simulation.replica import Decide
+from tests.simulation.retention import Retention
 from tests.simulation.run import come_to_rest
 from tests.simulation.world import InvariantViolated, World
 
@@ -231,6 +232,61 @@ def test_a_node_returns_if_a_rollback_loses_the_domain_that_it_was_moved_to() ->
     placement = find_node_placement(leader_of(story.region).state, NODE)
     assert placement is not None
     assert (placement.domain, placement.epoch) == (home, 1)
+
+
+def test_concurrent_values_of_a_moved_node_stay_concurrent_when_they_are_reappended() -> None:
+    story = Story()
+    region, zone = story.region, story.zone
+    first = facts_pb2.Placement(domain=zone.domain, epoch=1)
+    story.submit(zone, lambda p: p.write(zone.domain, NODE, PLACEMENT, first, principal=PRINCIPAL))
+    story.disconnect(zone)
+    story.rename_node(zone, "by the zone")
+    spec = node_pb2.NodeSpec(display_name="by the region")
+    story.submit(region, lambda p: p.write(zone.domain, NODE, NODE_SPEC, spec, principal=PRINCIPAL))
+    story.reconnect(zone)
+    story.back_up(region)
+    story.submit(
+        region, lambda p: p.write(region.domain, "nodes/n2", NODE_SPEC, spec, principal=PRINCIPAL)
+    )
+    story.disconnect(region, zone)
+    story.roll_back(region)
+    # The last move's copies supersede those of the first, but not each other.
+    for old, new in ((zone, region), (region, zone), (zone, region)):
+        move = partial(
+            move_node,
+            subject=NODE,
+            old_domain=old.domain,
+            new_domain=new.domain,
+            principal=PRINCIPAL,
+        )
+        story.submit(region, move)
+    story.recover()
+
+    assert story.list_names(story.root, region.domain) == {"by the zone", "by the region"}
+
+
+@pytest.mark.parametrize("dropped_count", [1, 3])
+def test_a_pruned_value_returns_when_a_fork_repair_drops_its_successors(dropped_count: int) -> None:
+    story = Story()
+    region, zone = story.region, story.zone
+    story.rename_node(zone, "pruned")
+    story.back_up(region, zone)
+    other_key, spec = Key(zone.domain, "nodes/n2", NODE_SPEC), node_pb2.NodeSpec()
+    story.submit(zone, lambda p: p.write(*other_key, spec, principal=PRINCIPAL))
+    story.disconnect(region)
+    story.roll_back(region, zone)
+    for _ in range(dropped_count):
+        story.rename_node(zone, "dropped")
+    state = leader_of(region).state
+    Retention(story.fleet).shorten(region, state, 0, state.next_offset, lambda *_: True)
+    story.disconnect(zone)
+    story.roll_back(zone)
+    story.reconnect(region)
+    assert not story.list_names(region, zone.domain)
+    story.recover()
+
+    for each in story.fleet.controllers:
+        assert story.list_names(each, zone.domain) == {"pruned"}
 
 
 def test_a_domain_that_was_declared_with_a_voided_key_is_void_for_its_writer_too() -> None:

@@ -1,4 +1,4 @@
-"""Recovers pruned values that a revocation has made current again (see `federation.writes.pruned_values`)."""
+"""Recovers pruned values that have become current again (see `federation.writes.pruned_values`)."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import ACTUAL_STATE, PRUNED_VALUE_REQUEST
 from federation.events.chain import PRUNED_EVENT, build_placeholder, matches_seal
 from federation.events.codec import Write, dot_to_message, stream_from_message
-from federation.events.identifiers import Key, Lane, StreamId
+from federation.events.identifiers import Dot, Key, Lane, StreamId
 from federation.state.state import FederationState
 from federation.storage.retention import SupersededEventFinder, can_prune_stream, prune_commits
 from federation.sync.bundle_forks import BundleForkDetector
@@ -369,3 +369,21 @@ def test_a_compromised_controller_cannot_have_its_writes_copied(
     assert recover_pruned_values(root) == 0
     root.expel(region.name)
     assert recover_pruned_values(root) == 0
+
+
+def test_without_a_revocation_only_the_writer_copies_a_value_and_only_once(
+    root: MemoryController, region: MemoryController
+) -> None:
+    region.receive_from(root)
+    value = report(region, "v1")
+    for each in (root, region):
+        each.go_on_after("1")
+    wanted = [dot_to_message(value.dot), dot_to_message(Dot(region.identity.origin, 1_000))]
+    request = event_pb2.PrunedValueRequest(
+        subject=value.subject, aspect=value.aspect, wanted=wanted
+    )
+    key = Key("region-a", "pruned-values/x", PRUNED_VALUE_REQUEST)
+    region.submit(lambda p: p.write(*key, request, principal="x"))
+    root.receive_from(region)
+
+    assert [recover_pruned_values(each) for each in (root, region, region)] == [0, 1, 0]
