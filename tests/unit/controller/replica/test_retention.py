@@ -30,6 +30,7 @@ from federation.events.codec import stream_from_message
 from federation.events.identifiers import Key
 from federation.events.names import format_event_name
 from souverix.v1 import audit_pb2, authority_pb2, controller_pb2, event_log_pb2, node_pb2
+from tests.clock import Clock
 from tests.unit.controller.harness import as_caller
 from tests.unit.controller.replica.archive_steps import (
     DAY_MS,
@@ -418,7 +419,7 @@ async def test_pruning_releases_its_lock_if_it_is_cancelled_while_locking(
     monkeypatch.setattr(type(leader.log.directory), "try_lock", cancel_and_lock)
     pruning = asyncio.create_task(look(kept(leader), 31))
     await asyncio.wait([pruning])
-    await asyncio.sleep(1)
+    await Clock.running().idle()
 
     assert pruning.cancelled()
     assert lock.closed
