@@ -83,6 +83,8 @@ class BundleForkDetector:
         self._versions: dict[StreamId, _StreamFork | None] = {}
         #: The streams in which the volume contradicts the local log.
         self._mismatched: set[StreamId] = set()
+        #: The streams whose forks the parent leaves to a revocation that has not arrived here yet.
+        self._awaiting_revocation: set[StreamId] = set()
 
     def start(
         self,
@@ -98,6 +100,8 @@ class BundleForkDetector:
             is_local_decision = resolves_forks(
                 state, stream, scope.peer, peer_is_parent=self._peer_is_parent
             ) or get_revoked_end(state, stream)
+            if position.revoked and self._peer_is_parent and not is_local_decision:
+                self._awaiting_revocation.add(stream)
             # After a rollback, this controller may not know a domain in which it has written.
             may_be_unknown = self._peer_is_parent or self._is_current(stream)
             is_in_scope = scope.is_unambiguous if may_be_unknown else scope.is_shared
@@ -130,11 +134,19 @@ class BundleForkDetector:
     def record_mismatch(self, stream: StreamId) -> None:
         """Records that a run of the volume contradicts the local copy of its stream."""
         self._mismatched.add(stream)
+        self._contradicts_parent |= stream in self._awaiting_revocation
 
     @property
     def skipped(self) -> set[StreamId]:
-        """The streams whose events must not be imported, because the peer has the wrong fork."""
-        return {*self.rejected, *filter(self._state.limit, self._mismatched)}
+        """The streams whose events must not be imported, because the peer has the wrong fork or a revocation decides.
+
+        The rest of the bundle is imported, because it may contain that revocation.
+        """
+        return {
+            *self.rejected,
+            *filter(self._state.limit, self._mismatched),
+            *(self._mismatched & self._awaiting_revocation),
+        }
 
     @property
     def resend_after(self) -> dict[StreamId, int]:

@@ -16,6 +16,7 @@ from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
 from federation.state.name_collisions import is_declined
 from federation.state.state import FederationState
+from federation.sync.fork_search import get_revoked_end
 from federation.sync.link_scope import LinkScope
 from federation.sync.outbox import Outbox, ReadLog
 from federation.writes.receipt import StreamHead, trim_run, validate_run
@@ -90,6 +91,7 @@ def stream_positions(
             stream=stream_to_message(stream),
             sequence=stream_state.received,
             chain_hash=stream_state.chain_hash,
+            revoked=get_revoked_end(state, stream) is not None,
         )
         for stream, stream_state in sorted(state.streams.items())
         if stream_state.received and is_selected(stream) and stream not in contradicted

@@ -363,3 +363,20 @@ def test_a_void_stream_stays_void_when_its_domain_id_is_reused_elsewhere() -> No
         assert state.authority.records["lab"].parent == region.domain
         assert {state.limit(stream) for stream in streams} == {StreamLimit(0, b"")}
     story.recover()
+
+
+def test_an_air_gapped_zone_with_a_void_fork_learns_of_the_revocation() -> None:
+    story = Story(2)
+    root, region, zone = story.fleet.controllers
+    story.back_up(region)
+    story.disconnect(region)
+    story.rename_node(region, "void")
+    assert story.list_names(zone, region.domain) == {"void"}
+    story.disconnect(zone)
+    story.roll_back(region)
+    story.rename_node(region, "valid")
+    story.reconnect(region)
+    story.replace(root, region)
+    story.recover()
+
+    assert story.list_names(zone, region.domain) == {"valid"}
