@@ -275,3 +275,21 @@ def test_a_revocation_in_recovery_mode_covers_a_host_that_the_backup_lacks(fleet
         fleet.advance(seconds=2 * RECONNECT_TIME_S)
 
     assert policies(root, "zone").keys() == policies(region, "zone").keys() == {"durable"}
+
+
+def test_the_root_shows_a_loss_once_although_every_ancestor_reports_it(fleet: Fleet) -> None:
+    root, region = fleet.root, fleet.add_controller("region", level="regional")
+    zone = fleet.add_controller("zone", region)
+    fleet.advance(seconds=5)
+    theft = datetime.now(UTC).isoformat()
+    create_policy(zone, "zone/forged", durable_at="global", request_id="request-1")
+    zone.stop()
+    fleet.advance(seconds=3)
+
+    region.ctl(REVOKE_ZONE, "--void-since", theft)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+
+    for controller in (root, region):
+        assert voided_requests(controller) == {"request-1"}
+        [item] = controller.attention("EVENTS_DROPPED")
+        assert "request-1" in item.cause

@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
-from controller.features.attention.state_check import CheckContext, domain_check, subject_check
+from controller.features.attention.state_check import (
+    CheckContext,
+    Tracker,
+    domain_check,
+)
 from controller.fleet import recovery
 from controller.fleet.attention.rules import Severity
 from controller.fleet.connectivity.peer_links import SYNC_OVERDUE, SYNC_STALLED
@@ -32,7 +37,9 @@ from controller.fleet.twin.hops import (
 from controller.fleet.twin.progress import is_revoked
 from federation.events import aspects
 from federation.events.clock import hlc_to_ms
+from federation.events.codec import Write
 from federation.events.identifiers import Key
+from federation.state.applied import AppliedCommit
 from federation.state.dropped_events import is_client_write
 from souverix.formatting import format_exact_duration
 from souverix.internal.v1 import facts_pb2
@@ -273,15 +280,73 @@ DROPPED_EVENTS_ITEM_TTL_MS = 30 * 86_400_000
 MAX_LISTED_DROPS = 3
 
 
-@subject_check("drops")
-def check_dropped_events(context: CheckContext, domain: str, subject: str) -> CheckResult:
-    """Checks a controller's record of dropped or voided events. The item ends on their recovery, or after 30 days."""
-    write = context.state_view.winner(Key(domain, subject, aspects.DROPPED_EVENTS))
-    if write is None or not (drop_record := write.body()).events:
-        return CheckResult()
-    since_ms = hlc_to_ms(write.stamp)
-    if context.now_ms >= (end_ms := since_ms + DROPPED_EVENTS_ITEM_TTL_MS):
-        return CheckResult()
+class DroppedEventsTracker(Tracker):
+    """Checks the reports of dropped or voided events. A source is "{domain}/{subject}".
+
+    Every controller on a domain's path reports the same loss, so a report is hidden while an ancestor's report covers
+    it. A descendant's report never hides another, because the descendant may be compromised. Neither does a report in
+    another domain, which has different readers.
+    """
+
+    def affected_sources(self, applied: AppliedCommit) -> Iterable[str]:
+        """Yields the changed reports, and the reports that they may cover."""
+        for key in applied.select_keys(aspects.DROPPED_EVENTS):
+            for affected in (key, *self._get_keys_on_path(key).values()):
+                yield f"{key.domain}/{affected.subject}"
+
+    def all_sources(self) -> Iterable[str]:
+        """Yields all reports."""
+        state = committed_state(self.state_view)
+        for domain in list(get_authority_table(self.state_view).records):
+            yield from (f"{domain}/{subject}" for subject in state.iter_subjects(domain, "drops"))
+
+    def evaluate(self, context: CheckContext, source: str) -> CheckResult:
+        """Checks a report. Its item ends when the events are recovered, or after 30 days."""
+        domain, _, subject = source.partition("/")
+        key = Key(domain, subject, aspects.DROPPED_EVENTS)
+        write = self.state_view.winner(key)
+        if write is None or not write.body().events or context.now_ms >= _get_expiry_ms(write):
+            return CheckResult()
+        for controller, upstream_key in self._get_keys_on_path(key).items():
+            if controller == write.origin.controller:
+                break
+            upstream = self.state_view.winner(upstream_key)
+            if (
+                upstream is not None
+                and upstream.origin.controller == controller
+                and context.now_ms < _get_expiry_ms(upstream)
+                and _covers(upstream.body(), write.body())
+            ):
+                return CheckResult((), _get_expiry_ms(upstream))
+        return CheckResult((_build_drop_condition(context, domain, write),), _get_expiry_ms(write))
+
+    def _get_keys_on_path(self, key: Key) -> dict[str, Key[facts_pb2.DroppedEvents]]:
+        """Returns the key of the corresponding report of each controller on the domain's path, from the root down."""
+        suffix = key.subject.removeprefix("drops/").partition("/")[2]
+        controllers = get_authority_table(self.state_view).controllers_on_path(key.domain)
+        return {
+            controller: Key(key.domain, f"drops/{controller}/{suffix}", aspects.DROPPED_EVENTS)
+            for controller in reversed(controllers)
+        }
+
+
+def _get_expiry_ms(report: Write) -> int:
+    return hlc_to_ms(report.stamp) + DROPPED_EVENTS_ITEM_TTL_MS
+
+
+def _covers(report: facts_pb2.DroppedEvents, other: facts_pb2.DroppedEvents) -> bool:
+    """Returns whether `other` adds nothing to `report`. A report that omits events is covered only by an equal one."""
+    if other.truncated or other.late_batch_limit_reached or other.count > len(other.events):
+        return report == other
+    events = {event.SerializeToString() for event in report.events}
+    return all(event.SerializeToString() in events for event in other.events)
+
+
+def _build_drop_condition(
+    context: CheckContext, domain: str, write: Write[facts_pb2.DroppedEvents]
+) -> Condition:
+    """Describes a controller's report of dropped or voided events."""
+    drop_record = write.body()
     event_list = ""
     if is_named := may_name_events(context.state_view, domain, drop_record):
         event_list = ": " + "; ".join(
@@ -303,13 +368,12 @@ def check_dropped_events(context: CheckContext, domain: str, subject: str) -> Ch
             f"has not recovered {count} of them{event_list}. If they are still missing after the "
             "controller that wrote them has reconnected, reapply the changes"
         )
-    condition = Condition(
+    return Condition(
         EVENTS_DROPPED,
         domain,
-        subject,
+        write.subject,
         severity,
-        since_ms,
+        hlc_to_ms(write.stamp),
         message + format_omissions(drop_record, write.origin.controller, is_named=is_named),
         f"souverixctl get audit --domain {domain} --reason-code EVENTS_DROPPED -o yaml",
     )
-    return CheckResult((condition,), end_ms)
