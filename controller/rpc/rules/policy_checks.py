@@ -27,6 +27,7 @@ from controller.fleet.desired.effective import (
     PolicyAtRevision,
     effective_state,
     get_declared_versions,
+    get_policies_at_revisions,
     get_policies_on_path,
     get_referenced_policy_id,
     read_node_declaration,
@@ -168,8 +169,14 @@ def check_policy(change: RecordChange[policy_pb2.PolicySpec]) -> None:
     """
     old, new = change.old, change.new
     policy_id = change.key.subject.partition("/")[2]
-    for policy in _policies_on_path(change, change.key.domain):
-        if policy.policy != policy_id or not policy.spec.tags:
+    owners = change.after.state.domains_of_subject.get(change.key.subject, ())
+    histories = (
+        read_policy_history(change.before, owner, policy_id, change.key.domain)
+        for owner in path_to(change.before, change.key.domain)
+        if owner in owners
+    )
+    for policy in get_policies_at_revisions((history, history.current) for history in histories):
+        if not policy.spec.tags:
             continue
         if (
             old is None

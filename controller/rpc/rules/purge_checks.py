@@ -9,6 +9,7 @@ from controller.fleet.desired.effective import (
     StateDeclaration,
     effective_state,
     get_policies_on_path,
+    list_declared_fields,
     merge_policies,
     sort_by_precedence,
 )
@@ -17,6 +18,8 @@ from controller.fleet.desired.software import (
     stable_policies_on_path,
     written_policies_on_path,
 )
+from controller.fleet.drift_waivers import UPDATER_FIELD, VERSION_FIELD
+from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.state_view import exists, get_resource_name
 from controller.rpc.rules.change import RecordChange
 from federation.errors import WrongState
@@ -54,6 +57,8 @@ def check_policy(change: RecordChange[policy_pb2.PolicySpec]) -> None:
 
     The edited policy is paired with each other policy that applies to the domain, assuming a node that matches both.
     """
+    if not _may_expose_purge(change):
+        return
     domain, subject, _ = change.key
     name = get_resource_name(domain, subject)
     after_edit = (
@@ -82,6 +87,32 @@ def check_policy(change: RecordChange[policy_pb2.PolicySpec]) -> None:
                 )
                 if reason := describe_exposed_purge(old, new):
                     raise WrongState(reason, subject=name)
+
+
+def _may_expose_purge(change: RecordChange[policy_pb2.PolicySpec]) -> bool:
+    """Returns whether an edit can change the winning updater in a pair of policies, without reading other policies.
+
+    Only an updater overrides a purge, so both policies of an affected pair declared an updater before the edit.
+    """
+    domain, subject, _ = change.key
+    history = read_policy_history(change.before, domain, subject.partition("/")[2])
+    stable_spec = history.get_effective_spec(history.stable) if history.stable else None
+    return any(
+        change.new is None or _get_updater_inputs(old) != _get_updater_inputs(change.new)
+        for old in (change.key.read(change.before), stable_spec)
+        if old is not None and any(component.updater for component in old.components.values())
+    )
+
+
+def _get_updater_inputs(spec: policy_pb2.PolicySpec) -> tuple[object, ...]:
+    """Returns the parts of a policy that decide which updater wins. An enforced version suppresses removals."""
+    fields = [
+        field
+        for field in list_declared_fields(spec)
+        if field.name in (UPDATER_FIELD, VERSION_FIELD)
+    ]
+    updaters = [spec.components[field.component].updater for field in fields]
+    return fields, updaters, set(spec.tags), spec.priority, spec.enforced
 
 
 def _has_purge(spec: StateDeclaration) -> bool:

@@ -21,6 +21,7 @@ from controller.fleet.revisions.history import (
     REVISION_ASPECTS,
     PolicyHistory,
     Revision,
+    get_policy_for_key,
     histories_in,
     histories_on_path,
     read_policy_history,
@@ -79,16 +80,28 @@ ZONE_PATCH_OBSOLETE = AttentionKind(
 class PolicyTracker(Tracker):
     """Checks all policies, including deleted policies. A source is "{domain}/{policy}"."""
 
-    def affected_sources(self, applied: AppliedCommit) -> Iterable[str]:
-        """Returns the policies in each changed domain and in its ancestors and descendants.
+    def __init__(self, state_view: StateView) -> None:
+        super().__init__(state_view)
+        #: The sources that were zone patches when last evaluated, by domain. Only they depend on other policies.
+        self._zone_patches: dict[str, set[str]] = {}
 
-        A zone can abort an ancestor's policy, and a zone patch depends on the policies that it inherits.
-        """
-        changed_domains = {
-            key.domain for key in applied.select_keys(*REVISION_ASPECTS, DOMAIN_SPEC)
-        }
-        tree = get_authority_table(self.state_view)
-        return self._policies_in(tree.list_related(changed_domains | applied.authority_domains))
+    def affected_sources(self, applied: AppliedCommit) -> Iterable[str]:
+        """Returns the changed policies and the related zone patches, or all related policies if a domain changed."""
+        tree, state = get_authority_table(self.state_view), committed_state(self.state_view)
+        changed_domains = {key.domain for key in applied.select_keys(DOMAIN_SPEC)}
+        sources = self._policies_in(tree.list_related(changed_domains | applied.authority_domains))
+        for owner, policy in dict.fromkeys(
+            filter(None, map(get_policy_for_key, applied.non_node_keys()))
+        ):
+            if owner in tree.records and owner in state.domains_of_subject.get(
+                f"policies/{policy}", ()
+            ):
+                sources.append(f"{owner}/{policy}")
+        for domain in tree.list_related(
+            {key.domain for key in applied.select_keys(*REVISION_ASPECTS)}
+        ):
+            sources += sorted(self._zone_patches.get(domain, ()))
+        return sources
 
     def all_sources(self) -> Iterable[str]:
         """Returns all policies as "{domain}/{policy}"."""
@@ -112,6 +125,10 @@ class PolicyTracker(Tracker):
         history = read_policy_history(
             state_view, owner, policy, context.own_domain if is_inherited else owner
         )
+        if _is_zone_patch(state_view, history):
+            self._zone_patches.setdefault(owner, set()).add(source)
+        elif owner in self._zone_patches:
+            self._zone_patches[owner].discard(source)
         conditions = (
             *_check_degraded(history),
             *_check_local_pauses(state_view, history, context.own_domain),
@@ -181,20 +198,21 @@ def _check_restored_secrets(history: PolicyHistory) -> Iterator[Condition]:
         )
 
 
+def _is_zone_patch(state_view: StateView, history: PolicyHistory) -> bool:
+    """Returns whether a policy outside the root domain declares nothing but versions."""
+    spec = history.spec
+    if spec is None or spec.enforced or spec.value_limits or spec.HasField("drift_rules"):
+        return False
+    has_only_versions = 0 < len(get_declared_versions(spec)) == len(list_declared_fields(spec))
+    return has_only_versions and len(path_to(state_view, history.owner)) > 1
+
+
 def _check_zone_patch(state_view: StateView, history: PolicyHistory) -> Iterator[Condition]:
     """Reports a policy whose version overrides are obsolete because the inherited stable revisions have caught up."""
     spec, current = history.spec, history.current
-    if (
-        spec is None
-        or current is None
-        or spec.enforced
-        or spec.value_limits
-        or spec.HasField("drift_rules")
-    ):
+    if spec is None or current is None or not _is_zone_patch(state_view, history):
         return
     versions = get_declared_versions(spec)
-    if not versions or len(versions) != len(list_declared_fields(spec)):
-        return
     ancestors = path_to(state_view, history.owner)[:-1]
     # Skip revisions that were already stable when the patch was written, because it overrides them deliberately.
     stable_since_ms = {

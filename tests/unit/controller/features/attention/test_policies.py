@@ -20,15 +20,21 @@ def tree() -> MemoryController:
     return tree_with_node()
 
 
+def start_tracker(
+    tree: MemoryController, own_domain: str = ROOT
+) -> tuple[PolicyTracker, CheckContext]:
+    """Evaluates every policy once, as the attention feed does when it starts."""
+    tracker = PolicyTracker(tree.state)
+    context = CheckContext(tree.state, AttentionLimits(), own_domain, tree.now_ms, lambda _: 0)
+    for source in tracker.all_sources():
+        tracker.evaluate(context, source)
+    return tracker, context
+
+
 def items(tree: MemoryController, own_domain: str = ROOT) -> dict[str, str]:
     """Checks the policies that the last commit touched, and returns the next step by kind."""
     assert tree.last_applied is not None
-    tracker, context = (
-        PolicyTracker(tree.state),
-        CheckContext(
-            tree.state, AttentionLimits(), own_domain, tree.now_ms, count_nodes=lambda _: 0
-        ),
-    )
+    tracker, context = start_tracker(tree, own_domain)
     results = (
         tracker.evaluate(context, each) for each in tracker.affected_sources(tree.last_applied)
     )
@@ -99,3 +105,13 @@ def test_deletion_is_not_proposed_for_a_downgrade_or_a_policy_with_other_values(
     edit(tree, ZONE, "tuned", target_version="1.0", config={"port": 1})
     assert edit(tree, target_version="2.0") == []
     assert edit(tree, ZONE, "tuned", target_version="1.0") == []
+
+
+def test_an_edit_rechecks_only_the_policy_and_zone_patches(tree: MemoryController) -> None:
+    edit(tree, policy="other", target_version="1.0")
+    edit(tree, ZONE, "tuned", config={"port": 1})
+    edit(tree, ZONE, "fix", target_version="1.2")
+    tracker, _ = start_tracker(tree)
+    edit(tree, target_version="1.1")
+    assert tree.last_applied is not None
+    assert set(tracker.affected_sources(tree.last_applied)) == {f"{ROOT}/base", f"{ZONE}/fix"}

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from controller.fleet.desired.effective import effective_state
+from controller.rpc.rules.change import ProposalSnapshot
 from federation.events.aspects import ACTUAL_STATE
 from federation.events.identifiers import Key
 from souverix.v1 import node_pb2
@@ -92,3 +94,15 @@ async def test_enforced_configuration_does_not_reinstall_removed_software(
         effective_state(served.replica.state, ROOT, "nodes/n1").desired.components["web"].updater
         == "removed"
     )
+
+
+async def test_a_write_that_cannot_expose_a_purge_reads_no_other_policy(served: Controller) -> None:
+    await create(served, "old", "purged")
+    spec = {"components": {"web": {"updater": "files", "configuration": {"tls": True}}}}
+    with mock.patch.object(
+        ProposalSnapshot, "siblings", autospec=True, side_effect=ProposalSnapshot.siblings
+    ) as read:
+        await create(served, "new", "files")
+        await call(served, "UpdatePolicy", policy={"name": NEW, "spec": spec})
+    subjects = {each.args[1].subject for each in read.call_args_list}
+    assert subjects & {"policies/old", "policies/new"} == {"policies/new"}
