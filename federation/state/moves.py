@@ -188,6 +188,14 @@ def ends_at_cutoff(state: FederationState, move: DomainMove, stream: StreamId) -
     return move.source_hashes.get(name) == state.chain_hash(stream)
 
 
+def has_reached_cutoff(state: FederationState, streams: Iterable[StreamId]) -> bool:
+    """Returns whether one of a commit's `streams` now ends at its cutoff, which verifies its earlier events too."""
+    return any(
+        (move := find_completed_move(state, stream.domain)) and ends_at_cutoff(state, move, stream)
+        for stream in streams
+    )
+
+
 def is_before_cutoff(state: FederationState, move: DomainMove | None, write: Write) -> bool:
     """Returns whether a write was made early enough to be copied by the domain move. True if `move` is None."""
     return move is None or not is_after_cutoff(

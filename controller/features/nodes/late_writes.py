@@ -12,12 +12,14 @@ from contextlib import nullcontext
 from functools import partial
 
 from controller.fleet.assignment.membership import reassign_on_change, repeat_lost_arrival
+from controller.fleet.recovery import is_recovering
 from controller.fleet.state_view import find_node_placement
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from federation.events.aspects import PLACEMENT
 from federation.events.clock import hlc_to_ms
 from federation.state.applied import AppliedCommit
-from federation.state.moves import ends_at_cutoff, find_completed_move
+from federation.state.moves import has_reached_cutoff
+from federation.writes.moves import COPYING_PHASES, MovePhase, coordinated_moves
 from federation.writes.placement import (
     copy_late_writes,
     find_late_writes,
@@ -72,11 +74,8 @@ class LateWriteReconciler(Reconciler[str]):
         self.queue.add_all(
             node for node in applied.nodes() if len(domains_by_subject.get(node, ())) > 1
         )
-        for stream in applied.streams:
-            move = find_completed_move(self.state, stream.domain)
-            if move is not None and ends_at_cutoff(self.state, move, stream):
-                # The stream's earlier events could not be verified when they returned.
-                self.queue.scan(self._scan_nodes)
+        if has_reached_cutoff(self.state, applied.streams):
+            self.queue.scan(self._scan_nodes)
         own_origin = self.replica.identity.origin
         if any(
             stream.origin.controller == own_origin.controller and stream.origin != own_origin
@@ -100,6 +99,12 @@ class LateWriteReconciler(Reconciler[str]):
         late_writes = find_late_writes(self.state, self.controller_id, key)
         if not late_writes:
             return None
+        if is_recovering(self.state, self.replica.identity) and any(
+            move.source == late_key.domain and MovePhase(move.phase) in COPYING_PHASES
+            for move in coordinated_moves(self.state)
+            for late_key, _ in late_writes
+        ):
+            return RETRY_S  # Peers may still return the move's cutoff.
         can_copy = any(
             is_fully_processed(self.state, late_key.domain) for late_key, _ in late_writes
         )

@@ -10,7 +10,7 @@ from controller.fleet.trust import DomainTrust, audit_record, read_domain_trust,
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from federation.events.aspects import CERTIFICATE_AUTHORITY
 from federation.state.applied import AppliedCommit
-from federation.state.moves import is_before_cutoff
+from federation.state.moves import has_reached_cutoff, is_before_cutoff
 from federation.writes.moves import COPYING_PHASES, MovePhase, coordinated_moves
 from federation.writes.proposal import Proposal
 from souverix.internal.v1.moves_pb2 import DomainMove
@@ -24,8 +24,10 @@ class CompromisePropagator(Reconciler[str]):
         self.queue.add_all(move.successor for move in coordinated_moves(self.state))
 
     def on_commit(self, applied: AppliedCommit) -> None:
-        """Queues all successor domains when a CA record changes, which includes the creation of a successor."""
-        if applied.select_keys(CERTIFICATE_AUTHORITY):
+        """Queues all successor domains when a CA record is created or changed, or may have become verifiable."""
+        if applied.select_keys(CERTIFICATE_AUTHORITY) or has_reached_cutoff(
+            self.state, applied.streams
+        ):
             self.enqueue_initial()
 
     async def reconcile(self, key: str) -> ReconcileResult:
