@@ -22,7 +22,12 @@ from controller.scheduling.tasks import cancel_and_wait
 from controller.sync.driver import SessionDriver, wall_ms
 from controller.sync.links import Links
 from controller.sync.log_search import search_log
-from controller.sync.pending_grants import admit_command, check_grant_received
+from controller.sync.pending_grants import (
+    admit_command,
+    check_grant_received,
+    describe_missing_grant,
+    describe_rejected_grant,
+)
 from controller.sync.strategy import EffectiveSyncStrategy, get_effective_sync_strategy
 from federation.state.applied import AppliedCommit
 from federation.state.name_collisions import is_declined
@@ -342,11 +347,7 @@ class ParentDialer:
             self._replica, read_grant(self._replica.state, controller.domain, parent)
         )
         if not grant.runs:
-            return (
-                f"this controller has never synced with {parent}, so it cannot prove its membership; "
-                "register it at the parent, or delete its configuration and data and join with a new "
-                "token"
-            )
+            return describe_missing_grant(parent)
         try:
             response = await sync_pb2_grpc.SyncServiceStub(channel).PresentGrant(
                 sync_pb2.PresentGrantRequest(grant=grant), timeout=PRESENT_GRANT_TIMEOUT_S
@@ -354,7 +355,7 @@ class ParentDialer:
         except grpc.aio.AioRpcError as error:
             return f"failed to present this controller's grant to {parent}: {error.details()}"
         if response.rejection:
-            return f"{parent} rejected this controller's grant: {response.rejection}"
+            return describe_rejected_grant(parent, response.rejection)
         return (
             f"{parent} lost this controller's grant in a restore. Local writes are retained and will "
             f"sync after an administrator runs this command at {parent}: {admit_command(controller.id)}"

@@ -11,8 +11,9 @@ import logging
 
 from google.protobuf.message import DecodeError
 
-from controller.fleet.attention.signals import UnknownToParent
+from controller.fleet.attention.signals import RejectedGrant, UnknownToParent
 from controller.replica.replica import Replica
+from federation.events.identifiers import is_valid_id
 from federation.state.state import FederationState
 from federation.sync.grants import (
     Grant,
@@ -27,10 +28,26 @@ from souverix.v1.authority_pb2 import AuthorityRecord
 
 _log = logging.getLogger(__name__)
 
+#: Maximum number of rejected grants that are reported. The oldest is evicted first.
+MAX_REJECTED_GRANTS = 64
+
 
 def admit_command(controller: str) -> str:
     """Returns the command that admits `controller` at its parent."""
     return f"souverixctl federation confirm-membership --admit {controller} --reason TEXT"
+
+
+def describe_missing_grant(parent: str) -> str:
+    """Returns the status of a child that `parent` does not recognize, and that has no grant to present."""
+    return (
+        f"this controller has never synced with {parent}, so it cannot prove its membership; "
+        "register it at the parent, or delete its configuration and data and join with a new token"
+    )
+
+
+def describe_rejected_grant(parent: str, reason: str) -> str:
+    """Returns the status of a child whose grant `parent` has rejected."""
+    return f"{parent} rejected this controller's grant: {reason}"
 
 
 def check_grant_received(state: FederationState, domain: str, parent: str) -> list[UnknownToParent]:
@@ -62,6 +79,8 @@ class PendingGrants:
         self._replica = replica
         self._directory = replica.config.controller.data_dir / "grants"
         self._grants: dict[str, Grant] = {}
+        #: The rejected grants of the bundles that were imported since this process started, by domain.
+        self.rejected: dict[str, RejectedGrant] = {}
 
     async def load(self) -> None:
         """Loads the stored grants, and deletes any that are no longer pending. Call this after log replay."""
@@ -92,12 +111,20 @@ class PendingGrants:
             raise GrantRejected(reason)
         return grant
 
+    def record_rejection(self, signed_grant: SignedGrant, error: GrantRejected) -> None:
+        """Reports a bundle's rejected grant at this controller, because no reply crosses the air gap."""
+        if is_valid_id(domain := signed_grant.runs[0].stream.domain):
+            self.rejected[domain] = RejectedGrant(domain, str(error))
+            if len(self.rejected) > MAX_REJECTED_GRANTS:
+                del self.rejected[next(iter(self.rejected))]
+
     async def add(self, grant: Grant) -> None:
         """Stores a verified membership grant, unless a more complete grant is already stored. Raises `OSError`.
 
         If the grant contains lost events from the current incarnation, the log was rolled back. The replica then
         restarts, and this method raises `JournalClosed`.
         """
+        self.rejected.pop(grant.domain, None)
         existing = self._grants.get(grant.controller)
         if existing is None or _count_events(grant) > _count_events(existing):
             await asyncio.to_thread(self._store, grant)

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
+from tests.fleet.replacement import destroy
 from tests.fleet.replication import (
     assert_log_verifies,
     audit_entries,
@@ -196,3 +197,24 @@ def test_an_air_gapped_zone_without_its_grant_asks_for_a_bundle_or_a_new_join(
     fleet.root.send_bundle(zone)
     fleet.advance(seconds=5)
     assert not zone.attention("UNKNOWN_TO_PARENT")
+
+
+def test_a_bundle_with_an_unverifiable_grant_asks_for_a_new_join(fleet: Fleet) -> None:
+    root, backup = fleet.root, fleet.root.back_up()
+    root.ctl("federation rotate-key")
+    zone = fleet.add_air_gapped_controller("zone")
+    root.send_bundle(zone)
+    root.restore(backup)
+    root.confirm_membership()
+    [bundle] = zone.export_bundle(root)
+    assert "join with a new token" in root.ctl("bundle import", bundle, code=None).err
+    fleet.advance(seconds=3)
+
+    [item] = root.attention("CHILD_UNKNOWN")
+    assert "join with a new token" in item.cause
+    assert item.next_step == "souverixctl create token global --child zone"
+
+    destroy(zone)
+    zone.install("join", root.create_token("--child", "zone"))
+    fleet.advance(seconds=3)
+    assert not root.attention("CHILD_UNKNOWN")

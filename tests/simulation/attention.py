@@ -8,10 +8,15 @@ from functools import partial
 from controller.features.attention.checks.controllers import check_recovery_mode, check_revocation
 from controller.features.attention.probes.grants import (
     INACTIVE_KEY_REASONS,
+    check_rejected_grants,
     check_unknown_to_parent,
 )
 from controller.features.attention.probes.local_domain import check_retirement
-from controller.features.attention.probes.moves import check_open_writers, check_progress
+from controller.features.attention.probes.moves import (
+    check_abandoned_sources,
+    check_open_writers,
+    check_progress,
+)
 from controller.features.attention.probes.streams import check_streams
 from controller.features.attention.state_check import CheckContext, DomainCheck
 from controller.features.peers.unapplied_batches import find_unapplied_batches
@@ -19,13 +24,19 @@ from controller.fleet import recovery
 from controller.fleet.attention.rules import AttentionLimits
 from controller.fleet.attention.signals import (
     FormerDomain,
+    RejectedGrant,
     RetirementNotice,
     Signals,
     UnknownToParent,
 )
-from controller.sync.pending_grants import check_grant_received
+from controller.sync.pending_grants import (
+    check_grant_received,
+    describe_missing_grant,
+    describe_rejected_grant,
+)
 from federation.events.aspects import KEY_GRANT, RUN_DECISION, STREAM_SEALED
 from federation.events.codec import stream_from_message
+from federation.sync.grants import GrantRejected, read_grant, verify_grant
 from federation.writes.domains import retire_domain
 from federation.writes.moves import MoveTrigger, advance, close_writers, coordinated_moves
 from federation.writes.proposal import Proposal
@@ -138,14 +149,50 @@ def _rebuild_moved_sites(fleet: Fleet) -> Iterator[Action]:
 
 
 def _require_rebuild_item(source: Controller, successor: Controller) -> None:
-    fleet = source.fleet
-    parent = fleet.controller_of_domain[successor.parent_domain]
-    if successor.domain in leader_of(parent).state.authority.records:
-        return  # The parent is itself cut off from the root, so nothing tells the site that its move has failed.
-    require_site_item(successor, f"--child {source.domain} --replace")
+    fleet, advice = source.fleet, f"--child {source.domain} --replace"
+    rejected = successor
+    while rejected is not fleet.root:
+        parent = fleet.controller_of_domain[rejected.parent_domain]
+        if rejected.domain not in leader_of(parent).state.authority.records:
+            break
+        rejected = parent
+    # If an ancestor is rejected instead of the site, the item is at the root or at that ancestor.
+    root_items = check_abandoned_sources(leader_of(fleet.root).state)
+    if rejected is not successor and any(advice in item.next_step for item in root_items):
+        return
+    if rejected is fleet.root:
+        raise InvariantViolated("I15", f"no attention item of {rejected.name} says {advice!r}")
+    _require_site_item(rejected, advice)
 
 
-def require_site_item(site: Controller, advice: str) -> None:
+def require_rejoin_item(zone: Controller) -> None:
+    """Raises `InvariantViolated` unless an item asks a zone that its parent does not know to join again."""
+    parent, advice = zone.fleet.controller_of_domain[zone.parent_domain], "join with a new token"
+    child, state = leader_of(zone), leader_of(parent).state
+    grant = child.search(read_grant(child.state, zone.domain, parent.name))
+    if not grant.runs:
+        _require_site_item(zone, advice, describe_missing_grant(parent.name))
+        return
+    try:
+        verify_grant(state, parent.domain, grant)
+    except GrantRejected as error:
+        reason = str(error)
+    else:
+        raise InvariantViolated(
+            "I15", f"{zone.name} has a valid grant, so no attention item says {advice!r}"
+        )
+    signals = Signals()
+    if zone.courier is not None:
+        # This is the signal of a bundle import.
+        signals.provide(RejectedGrant, lambda: [RejectedGrant(zone.domain, reason)])
+    if not any(
+        advice in item.message
+        for item in check_rejected_grants(state, parent.domain, signals, LATER_MS)
+    ):
+        _require_site_item(zone, advice, describe_rejected_grant(parent.name, reason))
+
+
+def _require_site_item(site: Controller, advice: str, rejection: str = "rejected") -> None:
     """Raises `InvariantViolated` unless a site that its parent does not accept has an attention item with `advice`."""
     parent = site.fleet.controller_of_domain[site.parent_domain]
     state, signals = leader_of(site).state, Signals()
@@ -158,7 +205,7 @@ def require_site_item(site: Controller, advice: str) -> None:
             UnknownToParent, partial(check_grant_received, state, site.domain, parent.name)
         )
     elif leader_of(parent).state.authority.get_record(site.domain) is None:
-        signals.provide(UnknownToParent, lambda: [UnknownToParent("rejected")])
+        signals.provide(UnknownToParent, lambda: [UnknownToParent(rejection)])
     else:
         signals.provide(RetirementNotice, lambda: [RetirementNotice("retired")])
     if not any(

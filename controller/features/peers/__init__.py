@@ -17,7 +17,12 @@ from controller.features.peers.recovery import MembershipConfirmation, RecoveryR
 from controller.features.peers.signing_keys import SigningKeyService
 from controller.features.peers.unapplied_batches import UnappliedBatchMethods
 from controller.features.peers.verification import VerificationMethods
-from controller.fleet.attention.signals import RetirementNotice, StateMismatch, UnknownToParent
+from controller.fleet.attention.signals import (
+    RejectedGrant,
+    RetirementNotice,
+    StateMismatch,
+    UnknownToParent,
+)
 from controller.pki.credentials import load_bundle_key
 from controller.replica.recovery import StreamRecovery
 from controller.replica.tree_position import PositionRecorder
@@ -91,6 +96,7 @@ def _install_sync(host: Host) -> None:
         host.run_on_leader(links.parent_addresses, needs_signing_key=False)
     host.before_serving(links.grants.load)
     host.signals.provide(Grant, lambda: links.grants.pending().values())
+    host.signals.provide(RejectedGrant, links.grants.rejected.values)
     sync = SyncService(replica, links)
     host.listeners.add_streams(sync_pb2_grpc.add_SyncServiceServicer_to_server, sync)
     host.run_on_leader(sync, needs_signing_key=False)

@@ -344,6 +344,8 @@ class BundleMethods(ServicePart):
         try:
             grant = self._links.grants.verify(signed_grant)
         except GrantRejected as error:
+            if not check_only:
+                self._links.grants.record_rejection(signed_grant, error)
             raise InvalidBundle(
                 unknown_key_error.reason, f"{unknown_key_error}; {error}"
             ) from error

@@ -122,6 +122,13 @@ class StrayAgent(NamedTuple):
     domain: str
 
 
+class RejectedGrant(NamedTuple):
+    """An imported bundle had a membership grant that was rejected. `domain` is the grant's unverified claim."""
+
+    domain: str
+    reason: str
+
+
 class IncompleteBundle(NamedTuple):
     """A peer's last bundle was rejected, because it lacked earlier data."""
 

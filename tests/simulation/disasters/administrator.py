@@ -24,7 +24,7 @@ from federation.writes.stream_revocation import (
 from souverix.v1 import authority_pb2, revocation_pb2
 from tests.federation_fixture import read_on
 from tests.simulation import duties
-from tests.simulation.attention import confirm_membership, grant_key, require_site_item
+from tests.simulation.attention import confirm_membership, grant_key, require_rejoin_item
 from tests.simulation.disasters.fleet import DisasterFleet
 from tests.simulation.fleet import Controller, leader_of
 
@@ -97,8 +97,7 @@ class Administrator:
 
     def rejoin(self, zone: Controller) -> None:
         """Lets a zone that could not be admitted join again. Raises `InvariantViolated`."""
-        if zone.courier and leader_of(zone).state.authority.get_record(zone.domain) is None:
-            require_site_item(zone, "join with a new token")
+        require_rejoin_item(zone)
         self.join(zone)
 
     def withdraw_trust(self) -> None:

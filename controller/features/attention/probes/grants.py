@@ -8,7 +8,7 @@ from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import ProbeContext, probe
 from controller.features.attention.probes.moves import format_rebuild_advice
 from controller.fleet.attention.rules import Severity
-from controller.fleet.attention.signals import Signals, UnknownToParent
+from controller.fleet.attention.signals import RejectedGrant, Signals, UnknownToParent
 from controller.fleet.recovery import PREVIEW_COMMAND
 from controller.sync.pending_grants import admit_command, find_lost_children
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, KEY_UNKNOWN, OUT_OF_SCOPE
@@ -75,6 +75,31 @@ def probe_unknown_children(context: ProbeContext) -> Iterator[Condition]:
 
 
 @probe(leader_only=True)
+def probe_rejected_grants(context: ProbeContext) -> Iterator[Condition]:
+    """Yields a condition for each air-gapped child whose grant was rejected."""
+    return check_rejected_grants(
+        context.replica.state, context.domain, context.signals, context.now_ms
+    )
+
+
+def check_rejected_grants(
+    state: FederationState, domain: str, signals: Signals, now_ms: int
+) -> Iterator[Condition]:
+    """Reports each `RejectedGrant` signal of the controller of `domain`, until the claimed domain is known."""
+    for child, reason in signals.read(RejectedGrant):
+        if state.authority.get_record(child) is None:
+            yield Condition(
+                CHILD_UNKNOWN,
+                domain,
+                f"domains/{child}",
+                Severity.HIGH,
+                now_ms,
+                f"a bundle claims to come from domain {child}, but {reason}. Confirm the bundle's origin first",
+                f"souverixctl create token {domain} --child {child}",
+            )
+
+
+@probe(leader_only=True)
 def probe_unknown_to_parent(context: ProbeContext) -> Iterator[Condition]:
     """Yields a condition while the parent rejects this controller as unknown, or its grant is overdue."""
     return check_unknown_to_parent(
@@ -93,7 +118,7 @@ def check_unknown_to_parent(
             f"controllers/{state.controller}",
             Severity.HIGH,
             now_ms,
-            signal.message + format_rebuild_advice(signals),
+            signal.message + format_rebuild_advice(state, domain, signals),
             "souverixctl get peers",
         )
 

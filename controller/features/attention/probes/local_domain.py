@@ -75,6 +75,6 @@ def check_retirement(
             Severity.CRITICAL,
             now_ms,
             f"writes to this controller stay in its local log and have no effect elsewhere: {messages[0]}"
-            + format_rebuild_advice(signals),
+            + format_rebuild_advice(state, domain, signals),
             f"souverixctl get audit --domain {domain}",
         )

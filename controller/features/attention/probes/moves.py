@@ -16,7 +16,9 @@ from federation.rules.keys import index_stream_ends
 from federation.state.moves import (
     COLLECTION,
     find_outgoing_move,
+    get_known_moves,
     is_after_cutoff,
+    is_trusted_move,
     list_source_ends,
     stream_name,
 )
@@ -36,6 +38,9 @@ CONFIRM_WITHIN_MS = 60_000
 
 #: Time after which an unfinished move is reported.
 FINISH_WITHIN_MS = 900_000
+
+#: Number of the most recent moves into a rejected controller's subtree that its item lists.
+MAX_LISTED_ARRIVALS = 3
 
 MOVE_STALLED = AttentionKind(
     attention_pb2.ATTENTION_KIND_MOVE_STALLED,
@@ -142,16 +147,31 @@ def check_abandoned_sources(state: FederationState) -> Iterator[Condition]:
                 break
 
 
-def format_rebuild_advice(signals: Signals) -> str:
-    """Returns the sentences to append to the item of a moved site that its parent rejects, or "" if it never moved.
+def format_rebuild_advice(state: FederationState, domain: str, signals: Signals) -> str:
+    """Returns the sentences to append to the item of a controller that its parent rejects, or "" if no site moved.
 
-    The site's host is the only witness of a move whose records are all lost.
+    The site's host is the only witness of a move whose records are all lost. A site that has moved into the subtree of
+    `domain` is still accepted by its own parent, so this controller reports for that site too.
     """
-    return "".join(
+    get_path = state.authority.get_path
+    arrivals = [
+        move
+        for move in get_known_moves(state)
+        if domain in (get_path(move.successor) or ())[:-1]
+        and domain not in (get_path(move.source) or ())
+        and is_trusted_move(state, move)
+    ]
+    own_advice = "".join(
         f". This site has moved from {former.domain}. If the root still lists {former.domain} and this controller "
         "cannot be admitted, the move has failed: stop this controller, and rebuild it with a token from "
         f"`souverixctl create token FORMER_PARENT --child {former.domain} --replace --reason move-stalled`"
         for former in signals.read(FormerDomain)
+    )
+    return own_advice + "".join(
+        f". If the root still lists {move.source}, that site already runs as {move.successor}, and this controller "
+        "cannot be admitted, the move has failed: rebuild the site's controller with a token from "
+        f"`souverixctl create token FORMER_PARENT --child {move.source} --replace --reason move-stalled`"
+        for move in arrivals[-MAX_LISTED_ARRIVALS:]
     )
 
 
