@@ -17,7 +17,7 @@ from federation.writes.proposal import Proposal
 from souverix.v1.node_pb2 import NodeSpec
 from tests.federation_fixture import ROOT
 from tests.simulation.attention import confirm_membership
-from tests.unit.federation.test_move_waits import NODE, Site
+from tests.unit.federation.moving_site import NODE, Site
 
 SPEC = NodeSpec(display_name="late")
 
