@@ -12,28 +12,43 @@ from tests.simulation.planted import PLANTED, planted
 from tests.simulation.run import simulate, simulate_rollouts
 from tests.simulation.world import InvariantViolated
 
-#: Number of seeds within which a deliberate bug must be found. The rarest appears in one of 150, most in the first
+#: Number of seeds within which a deliberate bug must be found. The rarest appears in one of 300, most in the first
 #: few.
 SEEDS_A_BUG = 1000
 
 #: Where the search for a bug begins: at the seed that found it last. This only saves time. After a change of the
 #: simulation the search goes on from there, and prints the new seed.
 FIRST_SEEDS = {
-    "deletions-hide-changes": 55,
-    "fence-off": 7,
-    "terms-unranked": 17,
-    "later-wins": 14,
-    "only-master-lifted": 66,
-    "own-future-stands": 41,
-    "old-keys-good": 10,
+    "answer-before-append": 8,
+    "completed-without-offline": 10,
+    "deletions-hide-changes": 79,
     "detours-open": 10,
-    "refused-takes-place": 19,
-    "parents-uncompared": 74,
-    "old-versions-return": 15,
-    "nodes-fall-to-winner": 36,
+    "end-not-awaited": 10,
+    "fence-off": 13,
     "late-zones-not-retired": 14,
-    "strategy-turns-winners": 119,
+    "later-wins": 20,
+    "master-always-wins": 35,
     "no-way-is-doubt": 86,
+    "nodes-fall-to-winner": 166,
+    "not-reappended": 302,
+    "old-keys-good": 44,
+    "old-versions-return": 27,
+    "only-master-lifted": 79,
+    "own-future-stands": 70,
+    "parent-never-answers": 5,
+    "parents-uncompared": 112,
+    "passed-on-forgotten": 66,
+    "pruned-at-once": 4,
+    "refused-takes-place": 84,
+    "seals-unverified": 24,
+    "slots-never-freed": 27,
+    "source-writes-on": 18,
+    "steps-stay-behind": 4,
+    "stragglers-start-together": 9,
+    "strategy-turns-winners": 164,
+    "terms-unchecked": 10,
+    "terms-unranked": 80,
+    "versions-refused": 11,
 }
 
 #: The invariants that the rollout scenario checks.
