@@ -75,6 +75,18 @@ class NoRoute(ServiceError):
         self.unroutable_at = unroutable_at
 
 
+class ReplicaStopping(ServiceError):
+    """A request has outlived the replica's state store. A write may already have been committed at that point."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            grpc.StatusCode.UNAVAILABLE,
+            OUTCOME_UNKNOWN,
+            "this replica is stopping or restarting; retry the request",
+            retry_after_ms=1000,
+        )
+
+
 class ForwardedStatus(Exception):
     """Another controller's error status for a forwarded write, which is returned to the client unchanged."""
 

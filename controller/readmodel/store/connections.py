@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 from itertools import chain, islice
 from pathlib import Path
 
-from controller.errors.exceptions import CheckpointCorrupt
+from controller.errors.exceptions import CheckpointCorrupt, ReplicaStopping
 from controller.eventlog.disk import close_on_error, is_unwritable_error, open_read_only
 
 
@@ -78,11 +78,12 @@ class StoreConnections:
 
     @property
     def reader(self) -> sqlite3.Connection:
-        """The connection for the event loop's thread."""
+        """The connection for the event loop's thread. Raises `ReplicaStopping` if the file is closed."""
         if self._previous_reader is not None:
             self._previous_reader.close()
             self._previous_reader = None
-        assert self._reader is not None  # noqa: S101
+        if self._reader is None:
+            raise ReplicaStopping
         return self._reader
 
     def write_rows(self, statement: str, rows: Iterable[Sequence[object]]) -> None:
@@ -149,10 +150,11 @@ class StoreConnections:
 
     def close(self) -> None:
         """Closes the file."""
-        for connection in (self._previous_reader, self._reader, self._writer):
+        connections = (self._previous_reader, self._reader, self._writer)
+        self._previous_reader = self._reader = self._writer = None
+        for connection in connections:
             if connection is not None:
                 connection.close()
-        self._previous_reader = self._reader = self._writer = None
         self._is_read_only = False
 
     def _connect(self, database: Path | str) -> sqlite3.Connection:

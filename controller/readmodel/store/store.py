@@ -20,6 +20,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Protocol, TypeVar
 
+from controller.errors.exceptions import ReplicaStopping
 from controller.eventlog.errors import HashUnknown
 from controller.fleet.twin.history import Histories
 from controller.readmodel.store.checksums import CORRUPTION_ERRORS
@@ -506,7 +507,9 @@ class Store:
             raise self._failure
 
     async def _run_checked(self, work: Callable[[], T]) -> T:
-        """Like `_run_in_thread`, but raises `StoreFileCorrupt` if the file is damaged."""
+        """Like `_run_in_thread`, but raises `StoreFileCorrupt` if the file is damaged, or `ReplicaStopping`."""
+        if self._closing:
+            raise ReplicaStopping
         try:
             return await self._run_in_thread(work)
         except CORRUPTION_ERRORS as error:

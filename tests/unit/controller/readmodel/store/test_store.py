@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 import controller.readmodel.store.store as under_test
+from controller.errors.exceptions import ReplicaStopping
 from controller.readmodel.store.connections import StoreFileCorrupt, StoreInUse
 from controller.readmodel.store.file import StoreBatch, StoreFile
 from federation.events.aspects import NODE_SPEC
@@ -42,6 +43,19 @@ async def test_start_from_the_store_matches_a_replay(path: Path, log: Log) -> No
     assert again.cold() > 20
     assert contents(again.state) == contents(log.controller.state)
     await again.store.close()
+
+
+async def test_read_after_closing_is_retryable(path: Path, log: Log) -> None:
+    log.add_nodes(3)
+    opened = Opened(path, log)
+    await opened.open()
+    await opened.store.close()
+
+    with pytest.raises(ReplicaStopping):
+        opened.store.transitions(ROOT, "nodes/n1")
+    with pytest.raises(ReplicaStopping):
+        await anext(opened.store.links())
+    opened.store.raise_if_corrupt()
 
 
 async def test_stored_conflict_stays_in_memory(path: Path, log: Log) -> None:
