@@ -26,6 +26,7 @@ from google.protobuf.message import Message
 from controller.auth.methods import API_MODULES
 from controller.config.sections import AccessSection
 from controller.replica.blobs import BlobStore
+from controller.replica.journal import RebuildRequired
 from controller.replica.owners import ContentClaim
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import ACTUAL_STATE, INVENTORY, ROLE_BINDING
@@ -129,6 +130,15 @@ class Neighbours:
         answer = await self.call("root", at, method, request_for(method, fields))
         assert not answer.refusal, f"{method} of the fleet-admin at {at}: {answer.refusal}"
         return answer.replies[0]
+
+    async def restart_for_replay(self) -> None:
+        """Restarts zone A once it has stopped to replay its log, as the controller's main loop does."""
+        zone = self.tree["zone-a"]
+        await until(zone.host.failure.done, "the stop of zone A")
+        rebuild = zone.host.failure.result()
+        assert isinstance(rebuild, RebuildRequired)
+        await zone.stop()
+        await zone.start(rebuild.known_invalidations)
 
     async def cut(self) -> None:
         """Cuts zone A off from the region."""

@@ -297,6 +297,10 @@ class HostileZone(RuleBasedStateMachine):
         else:
             self._try("admin", at, "ControlRollout", name=name, action="ROLLOUT_ACTION_APPROVE")
 
+    @rule(who=writers, at=places)
+    def replay_a_log(self, who: str, at: str) -> None:
+        self._try(who, at, "ReplayLog", controller=f"{at}-control")
+
     @rule()
     def cut(self) -> None:
         self._run(self._fleet.cut())
@@ -376,6 +380,9 @@ class HostileZone(RuleBasedStateMachine):
         # The zone's log has the policies of the domains above it, and its admin may save the log.
         assert MARK_OF_GLOBAL not in answer.text or method == "ExportBackup", told
         assert not answer.refusal.startswith(("UNKNOWN", "INTERNAL")), f"{told}: {answer.refusal}"
+        if method == "ReplayLog" and not answer.refusal:
+            assert at == "zone-a", told
+            self._run(self._fleet.restart_for_replay())
         resolves_conflict = method in ("RestoreConflictValue", "MergeConflict")
         if resolves_conflict and who == "admin" and not answer.refusal:
             self._highest["operator"] = Role.DOMAIN_ADMIN  # An admin may give this role.
