@@ -182,10 +182,18 @@ class History:
                 is_repeated = (name, get_execution(write)) in self.originals
                 if not (is_repeated and built.commit.repair.HasField("reappended")):
                     self.replaced[name].update(identify(stream.domain, each) for each in replaced)
+                if write.aspect == "existence" and write.body().exists:
+                    self._note_deletion_conflict(name, write, values)
                 if not is_repeated:
                     self._note_original(name, write, built.commit.time_ms)
                     if state.validity.truncations:
                         self.since_repair.add(name)
+
+    def _note_deletion_conflict(self, name: WriteId, write: Write, values: Iterable[Write]) -> None:
+        """The record that contests a deletion has the deletion's context, so it replaces the same creation."""
+        for value in values:
+            if not value.body().exists and value.context == write.context:
+                self.replaced[name] |= self.replaced[identify(name.key.domain, value)]
 
     def _note_original(self, name: WriteId, write: Write, time_ms: int) -> None:
         limit = ms_to_hlc(time_ms + MAX_AHEAD_MS + 1)

@@ -5,7 +5,8 @@ member. A region believes its parent, so there are two exceptions once it has re
 parent does not have, and a zone that the parent returns only after the administrator's confirmation.
 
 I31: a controller that is in sync with any witness of a decision enforces that decision again, without an
-administrator, and has no link with a retired zone. A witness is a peer that was in sync after the decision.
+administrator, and has no link with a retired zone. A witness is a peer that was in sync after the decision,
+unless it has quarantined the decision because its author was revoked.
 
 I32: recovery ends. A region needs no administrator if its parent is healthy. In the end, no controller is in recovery
 mode, every zone that was not stolen is a member, and no zone is a member that was retired since the restore.
@@ -85,7 +86,7 @@ class Checks:
             # A revocation waits until its domain is admitted. Nothing of that domain is accepted meanwhile.
             is_due = each.key.aspect == RETIREMENT or each.zone.domain in state.authority.records
             if each.is_effective(state):
-                each.witnesses |= in_sync
+                each.witnesses |= in_sync - self._find_rejecting_peers(each)
                 each.witnessed_in = victim.origin(state).incarnation
             elif each.witnessed_in <= revoked and fleet.root not in each.witnesses & in_sync:
                 continue  # The zones' copies have a revoked signature, so only the parent can vouch for them.
@@ -99,6 +100,18 @@ class Checks:
         can_write = not leader_of(victim).proposal().signing_blocked
         if has_healthy_parent and can_write and self._is_recovering(victim):
             raise InvariantViolated("I32", f"{victim.name} does not catch up with its parent")
+
+    def _find_rejecting_peers(self, withdrawal: Withdrawal) -> set[Controller]:
+        """Returns the parent if it has quarantined a decision because it had revoked the decision's authors."""
+        fleet = self._fleet
+        parent_state = leader_of(fleet.root).state
+        restrictions = parent_state.validity.restrictions
+        writes = leader_of(fleet.victim).state.siblings(withdrawal.key)
+        is_revoked = bool(writes) and all(
+            write.origin.incarnation <= restrictions.revoked_incarnation(write.origin.controller)
+            for write in writes
+        )
+        return {fleet.root} if is_revoked and not withdrawal.is_effective(parent_state) else set()
 
     def _is_in_sync(self, peer: Controller) -> bool:
         fleet, state = self._fleet, leader_of(self._fleet.victim).state

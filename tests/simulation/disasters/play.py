@@ -101,7 +101,8 @@ class _Story:
             self._review(positions)
         settle = partial(self._settle_and_exclude, positions)
         follow_attention_items(fleet, settle)
-        for zone in fleet.zones:
+        # A zone that joins again can return the victim's lost revocation, which voids the joins so far.
+        for zone in fleet.zones * 2:
             if self._is_unknown(zone):
                 administrator.rejoin(zone)
                 follow_attention_items(fleet, settle)
