@@ -45,6 +45,8 @@ class Machine:
     unreachable: set[Machine] = field(default_factory=set, init=False, repr=False)
     #: The open calls that this machine has made, with the machine that serves each.
     calls: dict[Context, Machine] = field(default_factory=dict, init=False, repr=False)
+    #: Hijacked addresses, each with the address at which this machine's new calls arrive instead.
+    routes: dict[str, str] = field(default_factory=dict, init=False, repr=False)
 
     def disconnect(self, other: Machine) -> None:
         """Resets the calls between two machines, and rejects new connections in both directions."""
@@ -283,10 +285,15 @@ class MemoryLink:
         self._calls.append(context)
 
 
+def _route(address: str, caller: Machine | None) -> str:
+    return address if caller is None else caller.routes.get(address, address)
+
+
 def _listener_at(
     address: str, caller: Machine | None
 ) -> tuple[MemoryServer, ServerCredentials | None]:
     """Returns the server behind an address, and its credentials. Raises `ConnectionError`."""
+    address = _route(address, caller)
     while isinstance(server := _servers.get(address), MemoryLink):
         address = server.target
     if server is None:
@@ -378,7 +385,7 @@ class MemoryChannel:
             context.end(Status(Code.UNAVAILABLE, str(error)))
             return context
         context = Context(metadata, timeout_s, auth)
-        _servers[self._address].begin(method, context)
+        _servers[_route(self._address, self._machine)].begin(method, context)
         if self._machine is not None and server.machine is not None:
             self._machine.calls[context] = server.machine
             context.add_done_callback(self._machine.calls.pop)
