@@ -118,6 +118,11 @@ class DomainTrust:
         """Whether a rotation is waiting for the new CA's certificate to be signed."""
         return self.is_rotating and not self.rotation.signed
 
+    @property
+    def known_cas(self) -> tuple[x509.Certificate, ...]:
+        """The active and withdrawn CAs, whose generations a replacement must exceed."""
+        return (*self.certificates, *(ca.certificate for ca in self.withdrawn.values()))
+
     def is_withdrawn(self, certificate: x509.Certificate) -> bool:
         """Returns whether the key of a CA or root certificate has been withdrawn."""
         return bool(self.withdrawn) and compute_certificate_key_hash(certificate) in self.withdrawn

@@ -34,6 +34,12 @@ from souverix.trust.certificates import (
     verify_ca_chain,
 )
 from souverix.trust.errors import CertificateRejected, NameInvalid, Reason
+from souverix.trust.generations import (
+    generation_name,
+    get_generation,
+    highest_generation,
+    next_generation,
+)
 from souverix.trust.identity import (
     ROOT_NAME,
     Identity,
@@ -206,6 +212,7 @@ class IssuingCa:
         lifetime: timedelta = CA_LIFETIME,
         permit_dns: Sequence[str] = (),
         may_delegate: bool = True,
+        generation: int = 0,
         renewed_from: x509.Certificate | None = None,
     ) -> x509.Certificate:
         """Issues an intermediate CA certificate. Raises `NameInvalid`, `CertificateRejected`.
@@ -217,6 +224,7 @@ class IssuingCa:
             lifetime: The lifetime, capped at this CA's expiry.
             permit_dns: DNS subtrees that the new CA may issue server names in, besides its domain's DNS name.
             may_delegate: Whether the new CA may issue further CA certificates.
+            generation: The CA generation (see `souverix.trust.generations`).
             renewed_from: An earlier certificate for the same key.
         """
         issuer = self.identity
@@ -242,15 +250,25 @@ class IssuingCa:
             x509.NameConstraints([x509.DNSName(name) for name in permitted_names], None),
         ]
         names = [] if renewed_from is None else [lineage_name(renewed_from, now - BACKDATE_MARGIN)]
+        if generation:
+            names.append(generation_name(generation))
         validity = (now - BACKDATE_MARGIN, self._compute_expiry(now, lifetime))
         return _sign_certificate(
             self.key, self.certificate.subject, identity, public_key, validity, extensions, names
         )
 
     def issue_successor(
-        self, public_key: object, template: x509.Certificate, at: datetime
+        self,
+        public_key: object,
+        template: x509.Certificate,
+        at: datetime,
+        *,
+        supersedes: Sequence[x509.Certificate] = (),
     ) -> x509.Certificate:
         """Issues a CA certificate with the same domain and constraints as `template`.
+
+        The certificate keeps the template's generation, unless it `supersedes` lost or compromised CAs. Clients that
+        have seen the new certificate then reject those CAs.
 
         Raises `NameInvalid`, `CertificateRejected`.
         """
@@ -261,6 +279,9 @@ class IssuingCa:
             at,
             permit_dns=(permitted_dns_names(template) or ())[1:],
             may_delegate=constraints is None or constraints.path_length != 0,
+            generation=next_generation(supersedes, at)
+            if supersedes
+            else highest_generation([template], at),
             renewed_from=template if public_key == template.public_key() else None,
         )
 
@@ -396,6 +417,8 @@ def describe(certificate: x509.Certificate) -> dict[str, object]:
     renewed_from = get_lineage(certificate).renewed_from
     if renewed_from:
         properties["renewed_from"] = [ancestor.hex() for ancestor in renewed_from]
+    if generation := get_generation(certificate):
+        properties["generation"] = generation
     if permitted_names is not None:
         properties["permitted_dns_names"] = list(permitted_names)
     return properties

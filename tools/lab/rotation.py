@@ -55,8 +55,12 @@ class Operator:
     def sign(self, domain: str) -> None:
         """Signs the new authority of the root's domain."""
         request = wait_until(lambda: self.status(domain).request, "the controller's request")
-        like = parse_der(self.status(domain).certificates[0])
-        signed = self.root.issue_successor(verify_csr(request), like, datetime.now(UTC))
+        rotation = self.status(domain)
+        cas = [parse_der(der) for der in rotation.certificates]
+        superseded_cas = cas if rotation.state.HasField("compromise_time") else ()
+        signed = self.root.issue_successor(
+            verify_csr(request), cas[0], datetime.now(UTC), supersedes=superseded_cas
+        )
         self.call(rotation_pb2.SignRotationRequest(domain=domain, certificate=to_der(signed)))
 
     def start_root(self, **fields: Any) -> None:

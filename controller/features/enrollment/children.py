@@ -20,6 +20,7 @@ from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.errors import CaUnavailable, EnrollmentRejected
 from controller.fleet.state_view import StateView, get_resource_name
+from controller.fleet.trust import read_domain_trust
 from controller.pki.issuing import Issuer
 from controller.pki.root_of_trust import read_root_chain
 from controller.pki.signing import check_public_key
@@ -42,6 +43,7 @@ from souverix.join.child import sign_grant
 from souverix.trust.ca import IssuingCa
 from souverix.trust.certificates import check_constraints, fingerprint, to_der
 from souverix.trust.errors import CertificateRejected, NameInvalid, TrustError
+from souverix.trust.generations import next_generation
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, public_key_hash
 from souverix.v1 import audit_pb2, enrollment_pb2, signing_key_pb2
@@ -179,8 +181,14 @@ class ChildAdmission:
         """
         spec, domain, issuer = record.spec, record.spec.name, self._issuer
         controller, principal = get_controller_id_for_domain(domain), f"token:{token.id}"
+        trust = read_domain_trust(proposal, domain)
         certificate = issuer.sign_in_decision(
-            _issue_child_ca, issuer, issuer.current_ca(), key, domain
+            _issue_child_ca,
+            issuer,
+            issuer.current_ca(),
+            key,
+            domain,
+            trust.known_cas if trust else (),
         )
         record.certificate = to_der(certificate)
         encrypted_record = encrypt_record(record, self._replica.signer)
@@ -241,11 +249,17 @@ class ChildAdmission:
 
 
 def _issue_child_ca(
-    issuer: Issuer, parent_ca: IssuingCa, key: object, domain: str
+    issuer: Issuer,
+    parent_ca: IssuingCa,
+    key: object,
+    domain: str,
+    former_cas: tuple[x509.Certificate, ...] = (),
 ) -> x509.Certificate:
     """Issues the CA certificate for a child domain. Raises `CaUnavailable` if the parent CA cannot issue it."""
+    now = issuer.now()
     try:
-        return parent_ca.issue_ca(key, domain, issuer.now())
+        # Even a new domain gets a generation, because a restored parent may have forgotten an earlier CA.
+        return parent_ca.issue_ca(key, domain, now, generation=next_generation(former_cas, now))
     except (CertificateRejected, NameInvalid) as error:
         raise _delegation_error(issuer, domain, error) from error
 

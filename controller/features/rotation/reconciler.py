@@ -250,8 +250,12 @@ class RotationReconciler(Reconciler[str]):
         ca_record = deepcopy(trust.fact)
         if csr := read_pending_csr(self.state, trust):
             template = trust.certificates[0]
+            superseded_cas = trust.certificates if trust.is_withdrawn(template) else ()
             successor = await issuer.sign(
-                ca.issue_successor, verify_csr(csr), template, issuer.now()
+                partial(ca.issue_successor, supersedes=superseded_cas),
+                verify_csr(csr),
+                template,
+                issuer.now(),
             )
             ca_record = phases.add_signed_ca(trust, successor)
         elif own_trust is not None and own_trust.rotation.id:

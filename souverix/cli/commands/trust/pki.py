@@ -70,6 +70,7 @@ from souverix.trust.files import (
     write_file,
     write_identity,
 )
+from souverix.trust.generations import MAX_GENERATION
 from souverix.trust.identity import Kind
 from souverix.trust.keys import MIN_PASSPHRASE, TlsKey, new_tls_key
 from souverix.trust.keys import to_pem as key_to_pem
@@ -262,6 +263,13 @@ def request(
 )
 @option("--no-delegate", "Prevent the new CA from issuing subdomain CAs.")
 @option(
+    "--generation NUMBER",
+    "CA generation. Keep the current CA's generation in a planned rotation. To replace a lost or stolen CA, "
+    "pass a higher one, such as the Unix time.",
+    type=click.IntRange(0, MAX_GENERATION),
+    default=0,
+)
+@option(
     "--lifetime DURATION",
     f"Certificate lifetime, capped at the issuer's expiry. Default: {CA_LIFETIME.days}d.",
     type=_parse_lifetime,
@@ -278,6 +286,7 @@ def issue_ca(
     public_key: EllipticCurvePublicKey | None,
     permit_dns: Sequence[str],
     no_delegate: bool,
+    generation: int,
     lifetime: timedelta | None,
     new_passphrase: bytes | None,
     out: Path,
@@ -304,6 +313,7 @@ def issue_ca(
         lifetime=lifetime or CA_LIFETIME,
         permit_dns=permit_dns,
         may_delegate=not no_delegate,
+        generation=generation,
     )
     create_private_directory(out)
     key_pem = None if public_key else key_to_pem(key, new_passphrase)

@@ -357,8 +357,9 @@ def _fetch_rotation(session: Session, domain: str) -> Rotation:
 
 
 def _sign_csr(signer: IssuingCa, rotation: Rotation) -> bytes:
-    current_ca = parse_der(rotation.certificates[0])
-    return to_der(signer.issue_successor(verify_csr(rotation.request), current_ca, _now()))
+    key, cas = verify_csr(rotation.request), [parse_der(der) for der in rotation.certificates]
+    superseded_cas = cas if rotation.state.HasField("compromise_time") else ()
+    return to_der(signer.issue_successor(key, cas[0], _now(), supersedes=superseded_cas))
 
 
 def _now() -> datetime:
