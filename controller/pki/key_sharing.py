@@ -98,8 +98,6 @@ class KeySharing:
         """
         async with self._lock:
             record = await self._log.get_record(RECORD_NAME)
-            # If the parent has granted a new key, only that key can decrypt the record.
-            self.select_active_key()
             try:
                 if record != self._record:
                     await self._import_record(record)
@@ -165,7 +163,7 @@ class KeySharing:
         local_keys = self.store.shared
         self._record, self._record_version = b"", 0
         if record:
-            record_keys = unseal(record, (self._signer.current, *local_keys.signing_keys[::-1]))
+            record_keys = unseal(record, self._signer.storage_key)
             self._record_version = record_keys.version
             if record_keys.version > local_keys.version:
                 await self._store_locally(record_keys)

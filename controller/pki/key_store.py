@@ -11,6 +11,7 @@ Files in the configuration only provide initial values, and are used until the c
 from __future__ import annotations
 
 import json
+import secrets
 import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
@@ -60,6 +61,8 @@ class SharedKeys:
     signing_keys: tuple[Ed25519Signer, ...] = field(default=(), repr=False)
     #: Other keys by name, as PEM or other text.
     entries: Mapping[str, bytes] = field(default_factory=dict, repr=False)
+    #: The key for `controller.pki.storage_cipher`. Empty if no keys are stored.
+    storage_key: bytes = field(default=b"", repr=False)
 
     @classmethod
     def decode(cls, data: bytes) -> SharedKeys:
@@ -70,6 +73,7 @@ class SharedKeys:
                 int(document["version"]),
                 tuple(_parse_signer(pem.encode()) for pem in document["signing_keys"]),
                 {name: pem.encode() for name, pem in document["entries"].items()},
+                bytes.fromhex(document["storage_key"]),
             )
         except (ValueError, LookupError, TypeError, AttributeError) as error:
             raise KeyUnreadable("the controller's shared keys are malformed") from error
@@ -80,6 +84,7 @@ class SharedKeys:
             "version": self.version,
             "signing_keys": [key.pem.decode() for key in self.signing_keys],
             "entries": {name: pem.decode() for name, pem in self.entries.items()},
+            "storage_key": self.storage_key.hex(),
         }
         data = json.dumps(document, indent=1).encode()
         if len(data) > MAX_SHARED_BYTES:
@@ -118,7 +123,15 @@ class SharedKeys:
             max(self.version + 1, time.time_ns() // 1_000_000),
             keys,
             {name: pem for name, pem in {**entries, **changes}.items() if pem is not None},
+            self.get_storage_key(active_key),
         )
+
+    def get_storage_key(self, first_key: Ed25519Signer) -> bytes:
+        """Returns the stored storage key, or else derives it from the controller's first signing key.
+
+        Manually configured replicas, as in Helm, start with no common secret other than `trust.signing_key`.
+        """
+        return self.storage_key or first_key.derive_key(b"souverix.storage-key.v1")
 
 
 class KeyStore:
@@ -160,8 +173,8 @@ class KeyStore:
         return cache[name]
 
     def initialize(self, signer: Ed25519Signer, entries: Mapping[str, bytes]) -> None:
-        """Stores a new controller's initial shared keys."""
-        self.replace(SharedKeys().with_changes(signer, entries))
+        """Stores the shared keys of a new or replaced controller, with a new storage key."""
+        self.replace(SharedKeys(storage_key=secrets.token_bytes(32)).with_changes(signer, entries))
 
     def install(self, exported_keys: bytes) -> None:
         """Stores the shared keys that another replica has exported. Also raises `KeyUnreadable`."""

@@ -52,6 +52,8 @@ class SigningKeys:
             first = Ed25519Signer.load(path)
         #: The active key.
         self.current = first
+        #: The key for `controller.pki.storage_cipher`.
+        self.storage_key = store.shared.get_storage_key(first)
         self.reload()
 
     @property
@@ -67,11 +69,6 @@ class SigningKeys:
     def sign(self, message: bytes) -> bytes:
         """Signs `message` with the active key."""
         return self.current.sign(message)
-
-    def history(self) -> list[Ed25519Signer]:
-        """Returns the active key, followed by the other stored keys from newest to oldest."""
-        stored_keys = reversed(self.store.shared.signing_keys)
-        return [self.current, *(key for key in stored_keys if key.key_id != self.key_id)]
 
     def find_lost_successors(self) -> tuple[Ed25519Signer, ...]:
         """Returns the stored keys that are newer than the active key, oldest first. Such keys exist if a restore has

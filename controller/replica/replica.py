@@ -38,10 +38,10 @@ from controller.fleet.twin.freshness import LiveView
 from controller.fleet.twin.history import Histories
 from controller.pki.key_sharing import KeySharing
 from controller.pki.key_store import KeyStore
-from controller.pki.membership_cipher import MembershipCipher
 from controller.pki.root_of_trust import check_roots, read_root_chain
 from controller.pki.signing import Ed25519Signer
 from controller.pki.signing_keys import SigningKeys
+from controller.pki.storage_cipher import StorageCipher
 from controller.readmodel.changes import Changes
 from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.store.store import Store
@@ -147,7 +147,7 @@ class Replica:
         self.revocations = Revocations(self.state, self.steady_clock.now_ms)
         #: Backup copies of membership decisions and revocations, derived from the log.
         self.membership_copies = MembershipCopies(
-            self.state, config.controller.domain, MembershipCipher(self.signer.history)
+            self.state, config.controller.domain, StorageCipher(self.signer.storage_key)
         )
         #: Node link measurements. Empty on a standby.
         self.connectivity = ConnectivityTable(

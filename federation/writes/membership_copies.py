@@ -14,7 +14,6 @@ have missed, or may be withholding, the retirement that followed.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from itertools import islice
 from typing import NamedTuple, Protocol
 
@@ -58,14 +57,14 @@ MAX_DECISION_BYTES = MAX_EVENT_BYTES - 2048
 class Cipher(Protocol):
     """Authenticated encryption with keys that only this controller has, and that are part of its backups."""
 
-    def digests(self, name: bytes) -> Iterator[str]:
-        """Yields the keyed digest of `name` for each key, starting with the active one."""
+    def digest(self, name: bytes) -> str:
+        """Returns the keyed digest of `name`."""
 
     def encrypt(self, plaintext: bytes) -> bytes:
-        """Encrypts `plaintext` with the active key, hiding its exact length."""
+        """Encrypts `plaintext`, hiding its exact length."""
 
     def decrypt(self, ciphertext: bytes) -> bytes | None:
-        """Returns the plaintext, or None if `ciphertext` was not created with one of the keys."""
+        """Returns the plaintext, or None if `ciphertext` was created with another key."""
 
 
 class MembershipDecision(NamedTuple):
@@ -166,13 +165,13 @@ class MembershipCopies:
     def _is_descendant(self, domain: str) -> bool:
         return self._own_domain in (self._state.authority.get_path(domain) or ())[:-1]
 
-    def _copy_keys(self, key: Key, timestamp: int = 0) -> Iterator[Key]:
-        """Yields the possible keys of a record's backup copy. All authority records of a domain share one copy."""
+    def _copy_key(self, key: Key, timestamp: int = 0) -> Key:
+        """Returns the key of a record's backup copy. All authority records of a domain share one copy."""
         name = (
             f"{key.domain} {key.subject} {key.aspect} {0 if key.aspect == AUTHORITY else timestamp}"
         )
-        for digest in self._cipher.digests(name.encode()):
-            yield Key(self._own_domain, f"{_COPIES}/{digest}", MEMBERSHIP_COPY)
+        digest = self._cipher.digest(name.encode())
+        return Key(self._own_domain, f"{_COPIES}/{digest}", MEMBERSHIP_COPY)
 
     # Copying.
 
@@ -190,7 +189,7 @@ class MembershipCopies:
             if write.origin.controller in state.authority.controllers_on_path(self._own_domain)
             and len(write.raw) <= MAX_DECISION_BYTES
             and _needs_backup_copy(write)
-            and not any(map(state.siblings, self._copy_keys(key, write.stamp)))
+            and not state.siblings(self._copy_key(key, write.stamp))
         ]
 
     def _copy(self, proposal: Proposal, decision: MembershipDecision) -> None:
@@ -200,7 +199,7 @@ class MembershipCopies:
             domain=key.domain, dot=dot_to_message(write.dot), event=write.raw
         )
         proposal.write(
-            *next(self._copy_keys(key, write.stamp)),
+            *self._copy_key(key, write.stamp),
             event_pb2.MembershipCopy(ciphertext=self._cipher.encrypt(content.SerializeToString())),
             principal=f"controller:{self._state.controller}",
         )
@@ -233,9 +232,9 @@ class MembershipCopies:
         unknown.
         """
         tree = self._state.authority
-        for decision in filter(None, map(self._read, self._copy_keys(authority_key(domain)))):
-            if self._own_domain in (tree.get_path(decision.write.body().parent) or ()):
-                return decision
+        decision = self._read(self._copy_key(authority_key(domain)))
+        if decision and self._own_domain in (tree.get_path(decision.write.body().parent) or ()):
+            return decision
         return None
 
     def _read(self, copy_key: Key) -> MembershipDecision | None:

@@ -25,10 +25,6 @@ class KeyedHashSigner:
         """Signs a message."""
         return hmac.digest(self.public_key, message, "sha256")
 
-    def derive_key(self, purpose: bytes) -> bytes:
-        """Returns a key for another purpose than signing."""
-        return self.sign(purpose)
-
 
 class KeyedHashVerifier:
     """Verifies signatures of `KeyedHashSigner`."""

@@ -12,7 +12,7 @@ from unittest.mock import patch
 
 import controller.fleet.recovery as recovery_module
 import controller.fleet.revisions.history as revision_history
-import controller.pki.membership_cipher as cipher_module
+import controller.pki.storage_cipher as cipher_module
 import federation.state.moves as move_facts_module
 import federation.state.run_applier as progress_module
 import federation.state.state as state_module

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from controller.fleet import recovery
-from controller.pki.membership_cipher import MembershipCipher
+from controller.pki.storage_cipher import StorageCipher
 from federation.writes.membership_copies import MembershipCopies
 from federation.writes.proposal import Proposal
 from tests.simulation.replica import Replica
@@ -16,9 +16,7 @@ class Leader:
 
     def __init__(self, replica: Replica) -> None:
         controller = replica.controller
-        cipher = MembershipCipher(
-            lambda: [controller.signer_for(replica.state), *controller.signers]
-        )
+        cipher = StorageCipher(controller.name.encode())
         self.copies = MembershipCopies(replica.state, controller.domain, cipher)
         self._replica = replica
         self._is_writing = False

@@ -7,8 +7,8 @@ from copy import deepcopy
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from controller.fleet.enrollment.tokens import Record
-from controller.pki.membership_cipher import MembershipCipher
 from controller.pki.signing_keys import SigningKeys
+from controller.pki.storage_cipher import StorageCipher
 
 _PURPOSE = "join-token"
 
@@ -31,17 +31,17 @@ def encrypt_record(record: Record, keys: SigningKeys) -> Record:
     _PRIVATE_FIELDS.MergeMessage(record, private_fields)
     # Merging from an empty record clears the masked fields.
     _PRIVATE_FIELDS.MergeMessage(Record(spec={}), stored_record)
-    stored_record.ciphertext = MembershipCipher(keys.history, _PURPOSE).encrypt(
+    stored_record.ciphertext = StorageCipher(keys.storage_key, _PURPOSE).encrypt(
         private_fields.SerializeToString()
     )
     return stored_record
 
 
 def decrypt_record(stored_record: Record, keys: SigningKeys) -> Record | None:
-    """Reverses `encrypt_record`. Returns None if `stored_record` was not encrypted with one of `keys`."""
+    """Reverses `encrypt_record`. Returns None if `stored_record` was encrypted with another storage key."""
     if not stored_record.ciphertext:
         return None
-    plaintext = MembershipCipher(keys.history, _PURPOSE).decrypt(stored_record.ciphertext)
+    plaintext = StorageCipher(keys.storage_key, _PURPOSE).decrypt(stored_record.ciphertext)
     if plaintext is None:
         return None
     record = deepcopy(stored_record)

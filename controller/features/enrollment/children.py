@@ -142,8 +142,7 @@ class ChildAdmission:
         if record is None:
             raise EnrollmentRejected(
                 "JOIN_TOKEN_REVOKED",
-                "the token was created with a signing key that this controller no longer has; create "
-                "a new token",
+                "the token was created before this controller was replaced; create a new token",
                 subject=get_resource_name(token.domain, token.subject),
             )
         return record

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from controller.pki.membership_cipher import MembershipCipher
 from controller.pki.signing import Ed25519Signer
+from controller.pki.storage_cipher import StorageCipher
 from federation.events.aspects import MEMBERSHIP_COPY, REVOCATION
 from federation.events.causality import CausalContext
 from federation.events.identifiers import Dot, Key, Origin
@@ -17,8 +17,8 @@ from souverix.v1 import authority_pb2, revocation_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
 
 
-def reconcile(at: MemoryController, *former_keys: Ed25519Signer) -> MembershipCopies:
-    cipher = MembershipCipher(lambda: [at.signer, *former_keys])
+def reconcile(at: MemoryController) -> MembershipCopies:
+    cipher = StorageCipher(at.signer.pem)
     copies = MembershipCopies(at.state, at.identity.domain, cipher)
     for _ in range(20):
         if not copies.has_work():
@@ -78,17 +78,16 @@ def test_a_lost_join_is_listed_but_not_reinstated(
 
 
 @pytest.mark.usefixtures("zone")
-def test_many_revocations_are_copied_once_and_reinstated_after_a_key_rotation(
+def test_many_revocations_are_copied_once_and_reinstated(
     root: MemoryController,
 ) -> None:
-    backup, former_key = len(root.commits), root.signer
+    backup = len(root.commits)
     keys = [revoke(root, f"serial-{number}") for number in range(2 * BATCH_SIZE)]
     reconcile(root)
-    root.rotate_key()
     restore(root, backup)
 
-    reconcile(root, former_key)
-    reconcile(root, former_key)
+    reconcile(root)
+    reconcile(root)
 
     assert all(len(root.state.siblings(key)) == 1 for key in keys)
     assert len(copies_at(root)) == len(keys) + 1
@@ -134,7 +133,7 @@ def test_a_child_cannot_forge_a_copy(
     )
 
     def write_copy(writer: MemoryController, domain: str, key: Ed25519Signer) -> None:
-        ciphertext = MembershipCipher(lambda: [key]).encrypt(content.SerializeToString())
+        ciphertext = StorageCipher(key.pem).encrypt(content.SerializeToString())
         copy = event_pb2.MembershipCopy(ciphertext=ciphertext)
         subject = "membership-copies/0"
         writer.submit(lambda p: p.write(domain, subject, MEMBERSHIP_COPY, copy, principal=""))

@@ -13,8 +13,6 @@ from controller.pki.credentials import read_credentials
 from controller.pki.key_envelope import seal, unseal
 from controller.pki.key_store import (
     CA_ENTRY,
-    MAX_SIGNING_KEYS,
-    NEXT_SIGNING_KEY,
     KeyStore,
     SharedKeys,
     ca_to_pem,
@@ -29,17 +27,6 @@ from tests.certificates import CertificateTree
 from tests.unit.controller.harness import config_of
 
 REGION = "region-a"
-
-
-def rotated(times: int) -> tuple[SharedKeys, list[Ed25519Signer]]:
-    keys = [Ed25519Signer.generate()]
-    shared = SharedKeys()
-    for _ in range(times):
-        keys.append(Ed25519Signer.generate())
-        shared = shared.with_changes(keys[-2], {NEXT_SIGNING_KEY: keys[-1].pem}).with_changes(
-            keys[-1], {}
-        )
-    return shared, keys
 
 
 def test_ca_survives_a_restart_and_is_readable_only_by_its_owner(
@@ -64,30 +51,24 @@ def test_corrupt_store_is_not_treated_as_empty(tmp_path: Path) -> None:
         KeyStore(tmp_path)
 
 
-def test_limited_number_of_earlier_signing_keys_can_decrypt_the_envelope() -> None:
-    shared, keys = rotated(MAX_SIGNING_KEYS)
-    envelope = seal(shared)
-    assert b"PRIVATE KEY" not in envelope
-    for key in (keys[1], keys[-1]):
-        assert unseal(envelope, [key]).encode() == shared.encode()
-    for key in (keys[0], Ed25519Signer.generate()):
-        with pytest.raises(KeyUnreadable):
-            unseal(envelope, [key])
+def test_a_key_change_keeps_the_storage_key_and_a_replacement_renews_it(tmp_path: Path) -> None:
+    store, old_key = KeyStore(tmp_path), Ed25519Signer.generate()
+    store.initialize(old_key, {})
+    storage_key = store.shared.storage_key
+    changed = store.shared.with_changes(Ed25519Signer.generate(), {})
 
-
-def test_earlier_keys_cannot_decrypt_the_envelope_after_an_upstream_grant() -> None:
-    shared, keys = rotated(2)
-    granted = Ed25519Signer.generate()
-    envelope = seal(
-        shared.with_changes(keys[-1], {NEXT_SIGNING_KEY: keys[0].pem}).with_changes(granted, {})
-    )
-    assert unseal(envelope, [granted]).has_signed_with(granted)
+    assert unseal(seal(changed), storage_key).encode() == changed.encode()
+    assert old_key.pem.splitlines()[1] not in changed.encode()
     with pytest.raises(KeyUnreadable):
-        unseal(envelope, keys)
+        unseal(seal(changed), SharedKeys().get_storage_key(old_key))
+
+    store.initialize(Ed25519Signer.generate(), {})
+    with pytest.raises(KeyUnreadable):
+        unseal(seal(store.shared), storage_key)
 
 
 def test_modified_or_truncated_envelope_is_rejected() -> None:
-    shared, keys = rotated(1)
+    shared = SharedKeys().with_changes(Ed25519Signer.generate(), {})
     envelope = seal(shared)
     for at in range(0, len(envelope), 7):
         for spoiled in (
@@ -95,7 +76,7 @@ def test_modified_or_truncated_envelope_is_rejected() -> None:
             envelope[:at] + bytes([envelope[at] ^ 1]) + envelope[at + 1 :],
         ):
             with pytest.raises(KeyUnreadable):
-                unseal(spoiled, keys)
+                unseal(spoiled, shared.storage_key)
 
 
 def test_newer_certificate_takes_precedence(
