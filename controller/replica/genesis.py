@@ -1,12 +1,16 @@
-"""Creates a federation's signed genesis record. Only the operator has the root key."""
+"""Creates a federation's signed genesis records. Only the operator has the root key."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from controller.pki.signing import Ed25519Signer
-from federation.rules.root_succession import genesis_message
+from federation.events.chain import compute_key_id
+from federation.events.incarnations import FIRST_INCARNATION, choose_generation
+from federation.rules.root_succession import RootSigner, genesis_message, list_genesis_hashes
 from federation.writes.domains import FIRST_TERM
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import authority_pb2
+from souverix.v1 import authority_pb2, signing_key_pb2
 
 
 def create_genesis(
@@ -36,6 +40,47 @@ def create_genesis(
             key_id=key.key_id,
             public_key=key.public_key,
         ),
+    )
+    genesis.signature = root.sign(genesis_message(genesis))
+    return genesis
+
+
+def create_later_genesis(
+    root: RootSigner,
+    public_key: bytes,
+    previous: Sequence[facts_pb2.Genesis],
+    wall_ms: int,
+    successions: Sequence[signing_key_pb2.RootSuccession] = (),
+    *,
+    revokes_former_keys: bool,
+) -> facts_pb2.Genesis:
+    """Grants a new signing key to the root controller, in a new key generation.
+
+    Args:
+        root: The current root key.
+        public_key: The controller's new raw public key.
+        previous: At least one earlier genesis. The new generation is higher than theirs, even if the clock is wrong.
+        wall_ms: The current time, in milliseconds since the epoch.
+        successions: The chain that leads to `root`, if the root key has been rotated.
+        revokes_former_keys: True for a replacement, and False for a planned key change.
+    """
+    latest = max(previous, key=lambda each: each.key.first_incarnation)
+    last_generation = latest.key.first_incarnation or FIRST_INCARNATION
+    genesis = facts_pb2.Genesis(
+        domain=latest.domain,
+        authority=latest.authority,
+        key=facts_pb2.KeyGrant(
+            controller=latest.key.controller,
+            domain=latest.domain,
+            key_id=compute_key_id(public_key),
+            public_key=public_key,
+            first_incarnation=choose_generation(last_generation, wall_ms, public_key),
+        ),
+        previous_hashes=list(
+            dict.fromkeys(digest for each in previous for digest in list_genesis_hashes(each))
+        ),
+        successions=successions,
+        revokes_former_keys=revokes_former_keys,
     )
     genesis.signature = root.sign(genesis_message(genesis))
     return genesis

@@ -75,6 +75,11 @@ def get_generation_end(incarnation: str) -> str:
     return f"{get_generation(incarnation)}-{_LAST_NUMBER}"
 
 
+def get_preceding_incarnation(generation: str) -> str:
+    """Returns the highest possible incarnation before a key generation other than the first."""
+    return get_generation_end(f"{_parse(generation)[0] - 1:0{_DIGITS}x}")
+
+
 def get_waiting_incarnation(revoked_incarnation: str) -> str:
     """Returns the placeholder for a revoked controller, which sorts between the revoked generation and the next."""
     return f"{get_generation(revoked_incarnation)}.revoked"

@@ -27,7 +27,12 @@ from federation.events.aspects import (
 from federation.events.chain import compute_key_id, seal_message
 from federation.events.codec import Write
 from federation.events.identifiers import LANES, Lane, StreamId
-from federation.events.incarnations import is_valid_incarnation
+from federation.events.incarnations import (
+    FIRST_INCARNATION,
+    get_generation,
+    get_preceding_incarnation,
+    is_valid_incarnation,
+)
 from federation.rules.authority import AuthorityTable
 from federation.rules.key_proofs import KeyName, KeyProof, find_proof
 from federation.rules.keys import KEY_NOT_VALID, KEY_UNKNOWN, KeyRing, index_stream_ends
@@ -70,17 +75,60 @@ def adopt_genesis(
 
     Returns whether they were installed.
     """
-    if write is None or write.aspect != GENESIS or write.sequence != 1:
-        return False
-    genesis: facts_pb2.Genesis = write.body()
-    if genesis.domain != stream.domain or genesis.key.controller != stream.origin.controller:
-        return False
-    if not keys.roots.is_genesis_valid(genesis):
+    genesis = _read_valid_genesis(write, stream, keys)
+    if genesis is None:
         return False
     keys.roots.adopt(genesis)
     keys.add_grant(genesis.key)
     table.put(genesis.authority)
     return True
+
+
+def is_genesis_run(
+    stream: StreamId, seal: event_pb2.Seal, first_write: Write | None, keys: KeyRing
+) -> bool:
+    """Returns whether a run starts with a valid genesis, and is signed with the key that this genesis grants."""
+    genesis = _read_valid_genesis(first_write, stream, keys)
+    message = seal_message(stream, seal.sequence, seal.chain_hash)
+    return (
+        genesis is not None
+        and genesis.key.key_id == seal.key_id
+        and keys.verifier.verify(genesis.key.public_key, message, seal.signature)
+    )
+
+
+def _read_valid_genesis(
+    write: Write | None, stream: StreamId, keys: KeyRing
+) -> facts_pb2.Genesis | None:
+    if write is None or write.aspect != GENESIS or write.sequence != 1:
+        return None
+    genesis: facts_pb2.Genesis = write.body()
+    is_valid = (
+        (genesis.domain, genesis.key.controller) == (stream.domain, stream.origin.controller)
+        and get_generation(stream.origin.incarnation)
+        == (genesis.key.first_incarnation or FIRST_INCARNATION)
+        and keys.roots.is_genesis_valid(genesis)
+    )
+    return genesis if is_valid else None
+
+
+def _is_root_replacement(
+    stream: StreamId, write: Write | None, keys: KeyRing, table: AuthorityTable
+) -> bool:
+    """Returns whether the root controller is revoking its earlier key generations (`writes.root_replacement`)."""
+    if write is None or write.aspect != STREAM_SEALED:
+        return False
+    body: facts_pb2.StreamSealed = write.body()
+    author, generation = stream.origin.controller, get_generation(stream.origin.incarnation)
+    return (
+        (body.controller, body.domain, body.deferred_by) == (author, stream.domain, "")
+        and generation in keys.list_generations(author)
+        and body.incarnation == get_preceding_incarnation(generation)
+        and any(
+            table.get_path(domain) == (domain,) and body.positions_only == (domain != body.domain)
+            for domain in keys.list_granted_domains(author)
+        )
+    )
 
 
 def check_run(
@@ -109,6 +157,9 @@ def check_run(
     domain = stream.domain
     if table.get_path(domain) is None:
         parent = _get_declared_parent(stream, first_write)
+        if _is_root_replacement(stream, first_write, keys, table):
+            # These positions may be what makes the domain's declaration valid.
+            parent = keys.find_domain(controller) or ""
         if not parent or not _is_within_any(
             table, parent, keys.find_domains_of_key(controller, seal.key_id)
         ):
@@ -162,6 +213,8 @@ def find_anchor_key(
 
 def is_domain_pending(stream: StreamId, first_write: Write | None, table: AuthorityTable) -> bool:
     """Returns whether the stream's domain is not in the tree, and its next event does not declare it."""
+    if first_write and first_write.aspect == STREAM_SEALED and first_write.body().positions_only:
+        return False
     return table.get_path(stream.domain) is None and not _get_declared_parent(stream, first_write)
 
 
@@ -181,6 +234,12 @@ def check_event(
     The writer must be permitted to write the aspect, and `TERM_BOUND_ASPECTS` need a known authority term. `seal` is
     the seal of the enclosing run.
     """
+    if _is_root_replacement(stream, write, keys, table):
+        is_new_key = any(
+            entitlement.first_incarnation > write.body().incarnation
+            for entitlement in keys.entitlements(stream.origin.controller, seal.key_id)
+        )
+        return "" if is_new_key else KEY_NOT_VALID
     reason = ""
     if write.aspect in GRANTING_ASPECTS:
         reason = check_granting_write(stream, write, keys, table)
@@ -209,6 +268,8 @@ def check_granting_write(
         keys: The key grants, which determine the domains that each controller serves.
         table: The domain tree.
     """
+    if _is_root_replacement(stream, write, keys, table):
+        return ""
     author = stream.origin.controller
     if stream.domain in keys.list_granted_domains(author) and not _is_root_ca_write(
         stream, write, table
@@ -231,7 +292,9 @@ def check_granting_write(
             return "NOT_ABOVE_ORIGIN"
         if write.aspect == RUN_DECISION and not _is_valid_decision(body):
             return "DECISION_INVALID"
-        if write.aspect == STREAM_SEALED and not is_valid_incarnation(body.incarnation):
+        if write.aspect == STREAM_SEALED and (
+            body.positions_only or not is_valid_incarnation(body.incarnation)
+        ):
             return "DECISION_INVALID"
     return ""
 

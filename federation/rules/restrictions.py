@@ -100,6 +100,19 @@ class StreamRestrictions:
         self._revocations: dict[str, list[_Revocation]] = {}
         self._decisions: dict[StreamId, list[RangeDecision]] = {}
         self._contradicted: set[StreamId] = set()
+        #: The stream ends that are listed separately from their revocation, by revoked incarnation and stream.
+        self._separate_ends: dict[tuple[str, StreamId], facts_pb2.StreamEnd] = {}
+
+    def add_positions(self, record: facts_pb2.StreamSealed) -> None:
+        """Adds one domain's stream ends to the revocation of a replaced root, which may arrive later."""
+        for stream, end in index_stream_ends(record.controller, record.streams).items():
+            if stream.domain == record.domain:
+                key = record.incarnation, stream
+                self._separate_ends[key] = min(
+                    end,
+                    self._separate_ends.get(key, end),
+                    key=lambda each: (each.last_sequence, each.chain_hash),
+                )
 
     def add_revocation(self, record: facts_pb2.StreamSealed) -> None:
         """Adds a revocation, which specifies the last valid event in each of a controller's streams."""
@@ -157,7 +170,9 @@ class StreamRestrictions:
         for revocation in revocations:
             if revocation.deferred is not None or not revocation.covers(stream, is_within):
                 continue
-            end = revocation.positions.get(stream)
+            end = revocation.positions.get(stream) or self._separate_ends.get(
+                (revocation.incarnation, stream)
+            )
             limit = (
                 StreamLimit(end.last_sequence, end.chain_hash)
                 if end is not None

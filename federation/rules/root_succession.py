@@ -4,6 +4,9 @@ Each rotation is a *succession* signed by both keys. The old root endorses the n
 genesis that the first root signed. A controller that is configured with any root key in the chain therefore trusts the
 same genesis. Successions are self-authenticating, so they can come from any source.
 
+A *later genesis* grants a new signing key to the root controller. The current root key must sign it. A succession lists
+the later genesis records that exist, so that they stay valid although the replaced key can sign no others.
+
 Invariant: the chain only grows, and a root key never has more than one successor.
 """
 
@@ -93,7 +96,7 @@ class RootSigner(Protocol):
 
 
 def genesis_message(genesis: facts_pb2.Genesis) -> bytes:
-    """Returns the bytes that the first root signs."""
+    """Returns the bytes that the root key signs."""
     unsigned_genesis = facts_pb2.Genesis()
     unsigned_genesis.CopyFrom(genesis)
     unsigned_genesis.ClearField("signature")
@@ -105,11 +108,17 @@ def genesis_hash(genesis: facts_pb2.Genesis) -> bytes:
     return hashlib.sha256(genesis_message(genesis)).digest()
 
 
+def list_genesis_hashes(genesis: facts_pb2.Genesis) -> list[bytes]:
+    """Returns the hashes of all genesis records up to and including `genesis`. The first identifies the federation."""
+    return [*genesis.previous_hashes, genesis_hash(genesis)]
+
+
 def sign_succession(
     chain: Sequence[signing_key_pb2.RootSuccession],
     genesis_digest: bytes,
     old_signer: RootSigner,
     new_signer: RootSigner,
+    later_digests: Sequence[bytes] = (),
 ) -> signing_key_pb2.RootSuccession:
     """Creates the next root key succession, signed by both keys. Use `check_chain` to verify the result.
 
@@ -118,12 +127,14 @@ def sign_succession(
         genesis_digest: The `genesis_hash` of the federation.
         old_signer: The current root key.
         new_signer: The root key that replaces it.
+        later_digests: The `genesis_hash` of each later genesis.
     """
     succession = signing_key_pb2.RootSuccession(
         number=len(chain) + 1,
         old_public_key=old_signer.public_key,
         new_public_key=new_signer.public_key,
         genesis_hash=genesis_digest,
+        later_genesis_hashes=later_digests,
     )
     succession.endorsement = old_signer.sign(ENDORSEMENT_TAG + _signed_bytes(succession))
     succession.acceptance = new_signer.sign(ACCEPTANCE_TAG + _signed_bytes(succession))
@@ -165,7 +176,7 @@ class RootChain:
             raise InvalidRootChain(RejectionReason.FOREIGN)
         self.root_key = root_key
         self.configured_chain = tuple(configured_chain)
-        #: Hash of the active genesis, or empty if there is none yet.
+        #: Hash of the first genesis, or empty if there is none yet.
         self.genesis_hash = b""
         self.verifier = verifier
         self._chain: list[signing_key_pb2.RootSuccession] = list(configured_chain)
@@ -195,8 +206,10 @@ class RootChain:
     def is_genesis_valid(self, genesis: facts_pb2.Genesis) -> bool:
         """Returns whether the configured root key certifies `genesis`.
 
-        After a rotation, only the genesis that the successions refer to is valid.
+        After a rotation, a former root key certifies only the genesis records that its succession refers to.
         """
+        if genesis.previous_hashes:
+            return self._is_later_genesis_valid(genesis)
         if not self._chain:
             return self.verifier.verify(self.root_key, genesis_message(genesis), genesis.signature)
         first_succession = self._chain[0]
@@ -204,9 +217,28 @@ class RootChain:
             first_succession.old_public_key, genesis_message(genesis), genesis.signature
         )
 
+    def _is_later_genesis_valid(self, genesis: facts_pb2.Genesis) -> bool:
+        successions = genesis.successions
+        first_hash = self._chain[0].genesis_hash if self._chain else self.genesis_hash
+        if first_hash not in (b"", genesis.previous_hashes[0]) or self.find_mismatch(successions):
+            return False
+        if len(successions) < len(self._chain):
+            rotation = self._chain[len(successions)]
+            if genesis_hash(genesis) not in rotation.later_genesis_hashes:
+                return False
+            signing_key = rotation.old_public_key
+        else:
+            signing_key = successions[-1].new_public_key if successions else self.root_key
+        try:
+            check_chain(self.verifier, successions)
+        except InvalidRootChain:
+            return False
+        return self.verifier.verify(signing_key, genesis_message(genesis), genesis.signature)
+
     def adopt(self, genesis: facts_pb2.Genesis) -> None:
-        """Records `genesis` as the active genesis."""
-        self.genesis_hash = genesis_hash(genesis)
+        """Records the federation's identity and the successions from a valid genesis."""
+        self.genesis_hash = list_genesis_hashes(genesis)[0]
+        self._chain += genesis.successions[len(self._chain) :]
 
     def rejection_reason(
         self, succession: signing_key_pb2.RootSuccession
@@ -272,6 +304,7 @@ def _check_succession(
         succession.number
         and len(old_key) == len(new_key) == KEY_BYTES
         and len(succession.genesis_hash) == HASH_BYTES
+        and all(len(digest) == HASH_BYTES for digest in succession.later_genesis_hashes)
     ):
         return RejectionReason.MALFORMED
     if succession.number > MAX_SUCCESSIONS:
@@ -301,5 +334,6 @@ def _signed_bytes(succession: signing_key_pb2.RootSuccession) -> bytes:
             succession.old_public_key,
             succession.new_public_key,
             succession.genesis_hash,
+            *succession.later_genesis_hashes,
         )
     )

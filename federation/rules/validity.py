@@ -94,7 +94,12 @@ class ValidityChecker:
             self._keys.add_successor(body)
         if encoded_body not in self.preloaded.records.get(aspect, ()):
             self._load_record(aspect, body)
-            self.needs_rebuild = self.needs_rebuild or self._has_invalid_events(body.controller)
+            if aspect == aspects.STREAM_SEALED and body.positions_only:
+                # If the revocation arrived first, it has voided events that are valid after all.
+                revoked_incarnation = self.restrictions.revoked_incarnation(body.controller)
+                self.needs_rebuild |= revoked_incarnation >= body.incarnation
+            elif not self.needs_rebuild:
+                self.needs_rebuild = self._has_invalid_events(body.controller)
 
     def truncate(self, truncations: Iterable[Truncation]) -> None:
         """Adds truncations, and requests a rebuild if they drop or adopt events in commits already replayed."""
@@ -294,6 +299,8 @@ class ValidityChecker:
     def _load_record(self, aspect: Aspect, body: Any) -> None:
         if aspect == KEY_SUCCESSION:
             self._keys.retire_old_key(body)
+        elif aspect == aspects.STREAM_SEALED and body.positions_only:
+            self.restrictions.add_positions(body)
         elif aspect == aspects.STREAM_SEALED:
             self.restrictions.add_revocation(body)
             self._keys.add_revocation(body.controller, body.domain, body.incarnation)

@@ -108,7 +108,10 @@ def verify_grant(
     if not keys or writes[0].aspect != AUTHORITY or writes[0].body().parent != own_domain:
         raise GrantRejected(f"the membership grant does not declare a child of {own_domain}")
     revocations = (write.body() for write in writes if write.aspect == STREAM_SEALED)
-    revoked_incarnation = max((revocation.incarnation for revocation in revocations), default="")
+    revoked_incarnation = max(
+        (revocation.incarnation for revocation in revocations if not revocation.positions_only),
+        default="",
+    )
     return Grant(keys[-1], tuple(signed_grant.runs), revoked_incarnation)
 
 

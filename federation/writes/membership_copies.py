@@ -253,6 +253,8 @@ def _needs_backup_copy(write: Write) -> bool:
     """Returns whether a write adds a controller or withdraws trust, and therefore needs a backup copy."""
     if write.aspect == AUTHORITY:
         return bool(write.body().controller)
+    if write.aspect == STREAM_SEALED:
+        return not write.body().positions_only
     return write.aspect != CERTIFICATE_AUTHORITY or bool(write.body().withdrawn)
 
 

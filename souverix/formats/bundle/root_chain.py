@@ -12,7 +12,7 @@ from federation.rules.root_succession import (
     InvalidRootChain,
     RootChain,
     check_chain,
-    genesis_hash,
+    list_genesis_hashes,
     root_keys_in_chain,
     sign_succession,
 )
@@ -23,8 +23,8 @@ from souverix.v1 import signing_key_pb2
 #: Maximum size of a root chain file, at 300 bytes per key succession.
 MAX_CHAIN_BYTES = 300 * MAX_SUCCESSIONS
 
-#: Maximum size of a genesis (bootstrap record) file, which contains only names and one key.
-MAX_GENESIS_BYTES = 16 * 1024
+#: Maximum size of a genesis (bootstrap record) file, which also contains a root chain.
+MAX_GENESIS_BYTES = 128 * 1024
 
 
 class InvalidRootFile(Exception):
@@ -101,8 +101,9 @@ def extend_chain(
                 f"the genesis record belongs to another root or federation: root {first_key.hex()} did "
                 "not sign it for this chain"
             )
+        first_hash, *later_hashes = list_genesis_hashes(genesis)
         succession = sign_succession(
-            successions, genesis_hash(genesis), old_root, _RootKeySigner(new_key)
+            successions, first_hash, old_root, _RootKeySigner(new_key), later_hashes
         )
         chain = signing_key_pb2.RootChain(successions=[*successions, succession])
         check_chain(Ed25519Verifier(), chain.successions)
