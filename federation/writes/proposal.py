@@ -53,7 +53,7 @@ from federation.state.deletions import deletion_context
 from federation.state.state import FederationState
 from federation.state.timestamp_caps import build_cap, can_cap_stream, cap_key
 from federation.writes.domains import ConflictStrategyCache
-from federation.writes.receipt import Receipt, StreamHead, check_received_run
+from federation.writes.receipt import Receipt, StreamHead, check_received_run, lacks_genesis
 from federation.writes.run_verification import RunVerification
 from federation.writes.signing_blocked import blocked_reason, signing_blocked_error
 from souverix.internal.v1 import event_pb2, facts_pb2
@@ -584,9 +584,12 @@ class Proposal:
             self._store_evidence(peer, run, reason)
         if receipt is not Receipt.ACCEPTED:
             return receipt
+        received_run = ReceivedRun(run.seal, writes, verified)
+        if not head.received and lacks_genesis(stream, received_run, self._heads, self.state):
+            return Receipt.KEY_AWAITED
         self._heads[stream] = StreamHead(run.seal.sequence, run.seal.chain_hash)
         self._received_runs.append(_StagedRun(stream, run, previous_head))
-        self._prepared_runs[(stream, run.first_sequence)] = ReceivedRun(run.seal, writes, verified)
+        self._prepared_runs[(stream, run.first_sequence)] = received_run
         self.size += run.ByteSize() + EVENT_OVERHEAD_BYTES
         self._observe_timestamps(stream, run, writes)
         return receipt

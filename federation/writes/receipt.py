@@ -8,7 +8,7 @@ applied.
 from __future__ import annotations
 
 import enum
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from federation.errors import InvalidWrite
@@ -16,8 +16,10 @@ from federation.events.chain import is_collapsed
 from federation.events.codec import Write
 from federation.events.identifiers import Origin, StreamId
 from federation.events.incarnations import FIRST_INCARNATION, get_generation
+from federation.rules.acceptance import is_genesis_run
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED
 from federation.rules.restrictions import STREAM_SEALED
+from federation.rules.streams import ReceivedRun
 from federation.state.state import FederationState
 from federation.writes.run_verification import RunVerification, verify_run
 from souverix.internal.v1 import event_pb2
@@ -154,7 +156,10 @@ def check_received_run(
         return RunDecision(Receipt.QUARANTINED, run, STREAM_SEALED)
     if stream in state.blocked and state.streams[stream].waiting_bytes >= MAX_UNAPPLIED_BYTES:
         return RunDecision(Receipt.NO_SPACE, run)
-    if stream not in state.streams and not _can_add_stream(stream, state, verified=verified):
+    if stream not in state.streams and not (
+        _can_add_stream(stream, state, verified=verified)
+        or (not verified and is_genesis_run(stream, run.seal, verification.writes[0], keys))
+    ):
         return RunDecision(Receipt.NO_SPACE, run)
     return RunDecision(Receipt.ACCEPTED, run, "", verification.writes, verified)
 
@@ -173,6 +178,27 @@ def _is_closed(peer: str, stream: StreamId, head: StreamHead, state: FederationS
     return peer not in tree.list_upstream_controllers(state.controller) and any(
         state.controller not in tree.list_upstream_controllers(author)
         for author in restrictions.list_deferring_controllers(stream, tree.is_within)
+    )
+
+
+def lacks_genesis(
+    stream: StreamId, run: ReceivedRun, staged_streams: Iterable[StreamId], state: FederationState
+) -> bool:
+    """Returns whether a run starts a key generation of the root controller without the genesis that grants it.
+
+    A stolen root could otherwise occupy the streams of its replacement. `staged_streams` have runs in the same commit.
+    """
+    keys, controller = state.keys, stream.origin.controller
+    generation, domain = get_generation(stream.origin.incarnation), keys.find_domain(controller)
+    return (
+        generation not in (FIRST_INCARNATION, *keys.list_generations(controller))
+        and state.authority.get_path(domain or "") == (domain,)
+        and not is_genesis_run(stream, run.seal, run.writes[0], keys)
+        and not any(
+            (each.origin.controller, get_generation(each.origin.incarnation))
+            == (controller, generation)
+            for each in staged_streams
+        )
     )
 
 

@@ -111,7 +111,8 @@ def test_second_replacement_from_one_backup_undoes_what_the_first_one_revoked() 
     assert read_version(zone, "zone") == "genuine"
 
 
-def test_stolen_key_cannot_occupy_the_new_generation_by_copying_its_genesis() -> None:
+@pytest.mark.parametrize("invents_key", [False, True])
+def test_thief_cannot_occupy_the_new_generation_by_copying_its_genesis(invents_key: bool) -> None:
     root = root_controller()
     zone = controller_below(root, "zone-control", "zone")
     thief = copy_disk(root)
@@ -120,6 +121,8 @@ def test_stolen_key_cannot_occupy_the_new_generation_by_copying_its_genesis() ->
 
     thief.start_incarnation(root.identity.incarnation)
     thief.now_ms += 1
+    if invents_key:
+        thief.signer = Ed25519Signer.generate()
     thief.submit(lambda proposal: write_genesis_step(proposal, genesis))
     offer(thief, zone)
     offer(root, zone)
