@@ -89,6 +89,19 @@ def get_genesis_key(root_domain: str) -> Key[Genesis]:
     return Key(root_domain, f"domains/{root_domain}", GENESIS)
 
 
+def list_later_genesis_records(state: FederationState) -> list[Genesis]:
+    """Returns the applied genesis records other than the first."""
+    path = state.authority.get_path(state.keys.find_domain(state.controller) or "")
+    records = (write.body() for write in state.siblings(get_genesis_key(path[0]))) if path else ()
+    return [genesis for genesis in records if genesis.previous_hashes]
+
+
+def find_later_genesis(state: FederationState, key_id: str) -> Genesis | None:
+    """Returns the later genesis that grants a key, or None."""
+    records = list_later_genesis_records(state)
+    return next((genesis for genesis in records if genesis.key.key_id == key_id), None)
+
+
 def _write_genesis(proposal: Proposal, genesis: Genesis) -> None:
     state, origin = proposal.state, proposal.identity.origin
     if not state.keys.roots.is_genesis_valid(genesis):

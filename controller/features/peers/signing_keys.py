@@ -28,8 +28,14 @@ from federation.errors import InvalidField, InvalidWrite, WrongState
 from federation.events.aspects import KEY_GRANT, STREAM_SEALED
 from federation.events.chain import compute_key_id
 from federation.events.identifiers import StreamId
-from federation.rules.root_succession import InvalidRootChain, RootChainMismatch, check_chain
+from federation.rules.root_succession import (
+    InvalidRootChain,
+    RootChain,
+    RootChainMismatch,
+    check_chain,
+)
 from federation.sync.arrivals import find_positions_before
+from federation.writes.root_replacement import list_later_genesis_records
 from federation.writes.stream_revocation import (
     Position,
     build_key_grant,
@@ -248,6 +254,15 @@ class SigningKeyService(ServicePart):
                 "controller's",
                 field="chain",
             )
+        if len(successions) > len(roots.successions):
+            extended_roots = RootChain(roots.verifier, roots.root_key, successions)
+            for genesis in list_later_genesis_records(self._state):
+                if not extended_roots.is_genesis_valid(genesis):
+                    raise InvalidField(
+                        "chain",
+                        f"omits the genesis that granted key {genesis.key.key_id} to the root "
+                        "controller; create the chain again with the latest genesis record",
+                    )
 
     def _authorize_target(
         self,

@@ -12,20 +12,38 @@ from federation.rules.key_proofs import KeyName, KeyProof
 from federation.state.state import FederationState
 from souverix.formats.bundle.errors import BundleErrorReason, InvalidBundle
 from souverix.formats.bundle.reader import BundleReader, UnverifiedBundle
+from souverix.internal.v1.facts_pb2 import Genesis
 
 
 async def open_bundle(
     file: BinaryIO, state: FederationState, parent: ParentSection | None
 ) -> BundleReader:
-    """Opens a bundle whose signing key chains to a key in `state` or to the configured key of `parent`.
+    """Opens a bundle whose signing key chains to a key in `state`, the configured key of `parent`, or the root key.
 
     Raises `InvalidBundle`, `OSError`.
     """
     bundle = await asyncio.to_thread(UnverifiedBundle, file)
     find_public_key = partial(_find_public_key, state, parent)
-    proof = bundle.get_key_proof(lambda key: bool(find_public_key(key)))
-    _check_trusted(state, proof)
-    return await asyncio.to_thread(bundle.open, proof, find_public_key(proof.anchor))
+    new_keys = _read_new_root_key(state, bundle.genesis)
+    proof = bundle.get_key_proof(lambda key: key in new_keys or bool(find_public_key(key)))
+    _check_trusted(state, proof, is_new_root_key=proof.anchor in new_keys)
+    anchor_key = new_keys.get(proof.anchor) or find_public_key(proof.anchor)
+    return await asyncio.to_thread(bundle.open, proof, anchor_key)
+
+
+def _read_new_root_key(state: FederationState, genesis: Genesis | None) -> dict[KeyName, bytes]:
+    """Returns the key that a valid genesis grants, by name, unless that key is already known or revoked."""
+    if genesis is None:
+        return {}
+    key = genesis.key
+    revoked_incarnation = state.validity.restrictions.revoked_incarnation(key.controller)
+    if (
+        key.domain in state.keys.find_domains_of_key(key.controller, key.key_id)
+        or key.first_incarnation < revoked_incarnation
+        or not state.keys.roots.is_genesis_valid(genesis)
+    ):
+        return {}
+    return {KeyName(key.controller, key.domain, key.key_id): key.public_key}
 
 
 def _find_public_key(state: FederationState, parent: ParentSection | None, key: KeyName) -> bytes:
@@ -42,10 +60,10 @@ def _find_public_key(state: FederationState, parent: ParentSection | None, key: 
     return configured_key if compute_key_id(configured_key) == key.key_id else b""
 
 
-def _check_trusted(state: FederationState, proof: KeyProof) -> None:
+def _check_trusted(state: FederationState, proof: KeyProof, *, is_new_root_key: bool) -> None:
     """Raises `InvalidBundle` if the key chain starts at a revoked key or contains an unauthorized endorsement."""
     controller, domain, key_id = proof.anchor
-    if state.keys.is_revoked(controller, domain, key_id, state.authority):
+    if not is_new_root_key and state.keys.is_revoked(controller, domain, key_id, state.authority):
         raise InvalidBundle(
             BundleErrorReason.KEY_REVOKED,
             f"the bundle relies on key {key_id} of {controller}, which is revoked",

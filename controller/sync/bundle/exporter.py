@@ -32,6 +32,7 @@ from federation.sync.bundles import BundleSelection, stream_positions
 from federation.sync.grants import read_grant
 from federation.sync.state_diff import iter_listing
 from federation.sync.verification import PeerVerification, get_section
+from federation.writes.root_replacement import find_later_genesis
 from souverix.formats.bundle.writer import BundleWriter
 from souverix.internal.v1 import bundle_pb2, event_pb2, feeds_pb2, sync_pb2
 from souverix.internal.v1.verification_pb2 import StateReport
@@ -254,6 +255,9 @@ async def open_exporter(
 def _new_manifest(replica: Replica, options: ExportOptions, key_id: str) -> bundle_pb2.Manifest:
     state, scope = replica.state, options.peer.scope
     controller = replica.config.controller
+    endorsements = collect_endorsements(
+        state.keys, KeyName(controller.id, controller.domain, key_id)
+    )
     manifest = bundle_pb2.Manifest(
         set_id=uuid.uuid4().hex,
         exporter=controller.id,
@@ -263,8 +267,9 @@ def _new_manifest(replica: Replica, options: ExportOptions, key_id: str) -> bund
         counter=state.next_offset,
         incarnation=replica.incarnation,
         held=stream_positions(state, scope.is_accepted),
-        key_endorsements=collect_endorsements(
-            state.keys, KeyName(controller.id, controller.domain, key_id)
+        key_endorsements=endorsements,
+        genesis=find_later_genesis(
+            state, endorsements[-1].signer_key_id if endorsements else key_id
         ),
         rejected_versions=options.rejected_versions,
         root_chain=state.keys.roots.successions,

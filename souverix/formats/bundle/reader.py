@@ -38,7 +38,7 @@ from souverix.formats.bundle.layout import (
     VERSION,
     encode_for_signing,
 )
-from souverix.internal.v1 import bundle_pb2, sync_pb2
+from souverix.internal.v1 import bundle_pb2, facts_pb2, sync_pb2
 from souverix.trust.keys import Ed25519Verifier
 
 HASH_BYTES = 32
@@ -145,6 +145,11 @@ class UnverifiedBundle:
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
         self._signed_manifest, self._manifest = _parse_manifest(_read_signed_manifest(file))
+
+    @property
+    def genesis(self) -> facts_pb2.Genesis | None:
+        """The genesis that the manifest presents for a key of the root controller, or None. It is not verified."""
+        return self._manifest.genesis if self._manifest.HasField("genesis") else None
 
     def get_key_proof(self, is_known: Callable[[KeyName], bool]) -> KeyProof:
         """Returns the endorsement chain from the nearest known key to the signing key. Raises `InvalidBundle`."""

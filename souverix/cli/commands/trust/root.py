@@ -70,7 +70,7 @@ _file_option = partial(option, type=options.FILE)
 @group.command("rotate", short_help="Add a new root key to the root key chain. Works offline.")
 @_file_option(
     "--genesis FILE",
-    "The federation's bootstrap record, written by `souverix-controller genesis`.",
+    "The federation's latest genesis record: last-genesis.bin beside the root key, or else trust.genesis.",
     required=True,
 )
 @option("--old-key FILE", "The current root private key, as a file or pkcs11: URI.", required=True)
