@@ -84,6 +84,12 @@ class InRecoveryMode(WrongState):
     reason = "RECOVERY_MODE"
 
 
+class RestoreProofRequired(WrongState):
+    """A restored controller cannot tell whether the caller has been revoked."""
+
+    reason = "RESTORE_PROOF_REQUIRED"
+
+
 class NotVerified(WrongState):
     """The artifact to run is not verified. Sign it, trust its signer, or relax the policy."""
 

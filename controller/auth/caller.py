@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from controller.fleet.audit.changes import truncate_value
 from controller.fleet.audit.verbs import request_verb
+from federation.errors import RestoreProofRequired
 from souverix.manual_changes import APPLY_CLIENT, TAKE_OVER_CLIENT
 from souverix.v1 import audit_pb2
 
@@ -45,6 +46,20 @@ class Caller(NamedTuple):
     justification: str = ""
     #: A key of `CLIENTS`. Any other value is recorded as an unknown origin.
     client: str = "api"
+    #: A controller on the request's path that is recovering from a restore, and was not shown its restore proof. That
+    #: controller may have forgotten the caller's revocation. Empty if there is none.
+    unproven_at: str = ""
+
+    def require_restore_proof(self, action: str) -> None:
+        """Raises `RestoreProofRequired` if `unproven_at` is set. `action` is a verb phrase for the error message."""
+        if self.unproven_at:
+            raise RestoreProofRequired(
+                f"cannot {action} without the current restore proof: {self.unproven_at} was restored, "
+                "and may still accept revoked users",
+                controller=self.unproven_at,
+                next_step=f"run `souverix-controller restore --print-proof --config FILE` on a replica of "
+                f"{self.unproven_at}, and send the request to that controller with --restore-proof PROOF",
+            )
 
     def audit_record(
         self, action: str, request: Any = None, **fields: Any

@@ -22,8 +22,9 @@ Recovery mode then continues or resumes until the missing exclusions are recover
 membership anyway. The root has no parent, so it always needs a confirmation.
 
 A controller with no known children is not in recovery mode, but follows the same steps, because its parent may return
-children that joined after the backup. A root with no known children trusts no peer, so it completes its record
-immediately. It also replaces its domain keys, in case a forgotten child has them.
+children that joined after the backup. Like every restored controller, it also requires the restore proof until its
+record is complete (`controller.pki.restore_proof`). A root with no known children replaces its domain keys immediately,
+in case a forgotten child has them.
 
 This design is specific to Souverix.
 """
@@ -67,12 +68,19 @@ def descendant_controllers(tree: AuthorityTable, domain: str) -> Iterator[Author
                 yield record
 
 
+def has_unfinished_recovery(state: FederationState, identity: Identity) -> bool:
+    """Returns whether a controller was restored, and has neither caught up with its parent nor been confirmed."""
+    return (
+        log_rollback.has_unrecorded_restore(state, identity)
+        or unfinished_recovery_record(state, identity.domain) is not None
+    )
+
+
 def is_recovering(state: FederationState, identity: Identity) -> bool:
     """Returns whether the controller that owns `state`, and writes as `identity`, is in recovery mode."""
-    is_unfinished = log_rollback.has_unrecorded_restore(
-        state, identity
-    ) or unfinished_recovery_record(state, identity.domain)
-    return bool(is_unfinished) and any(descendant_controllers(state.authority, identity.domain))
+    return has_unfinished_recovery(state, identity) and any(
+        descendant_controllers(state.authority, identity.domain)
+    )
 
 
 def require_not_recovering(state: FederationState, identity: Identity, action: str) -> None:
@@ -179,7 +187,7 @@ def record_restore(proposal: Proposal) -> None:
     record = _get_current_record(proposal)
     is_root = tree.get_path(identity.domain) == (identity.domain,)
     if is_root and not any(descendant_controllers(tree, identity.domain)):
-        record = _build_completed_record(proposal, replace_key=True)
+        _advance_key_epoch(record, proposal.wall_ms)
     message = "the log was restored or replaced; missing events will be recovered from peers"
     _write_record(proposal, record, "log.rolled_back", message)
 
@@ -237,9 +245,13 @@ def _build_completed_record(proposal: Proposal, *, replace_key: bool) -> LogRoll
     record.end_time.FromMilliseconds(proposal.wall_ms)
     record.reviewed_generation = _get_key_generation_before_restore(proposal.state, domain, record)
     if replace_key:
-        # Use the wall clock, because a plain counter could reuse an epoch that the restore lost.
-        record.key_epoch = max(proposal.wall_ms, record.key_epoch + 1)
+        _advance_key_epoch(record, proposal.wall_ms)
     return record
+
+
+def _advance_key_epoch(record: LogRolledBack, wall_ms: int) -> None:
+    # Use the wall clock, because a plain counter could reuse an epoch that the restore lost.
+    record.key_epoch = max(wall_ms, record.key_epoch + 1)
 
 
 def _get_key_generation_before_restore(

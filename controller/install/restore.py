@@ -21,7 +21,6 @@ from controller.eventlog.etcd.executable import find_etcd
 from controller.features.backup.builder import MAX_FILE_BYTES
 from controller.features.backup.command_line import (
     exit_on_error,
-    file_argument,
     key_option,
     read_key_file,
     show_progress,
@@ -43,6 +42,9 @@ from controller.install.host import (
     make_service_directory,
     write_to_config_dir,
 )
+from controller.pki.credentials import load_signer
+from controller.pki.restore_proof import compute_restore_proof
+from controller.replica.continuity import IncarnationFile
 from controller.replica.data_format import check_data_format
 from souverix.diagnosis.service import Service, explain_unwritable
 from souverix.formats.backup.layout import FILES
@@ -52,7 +54,7 @@ from souverix.trust.durable_files import write_durably
 
 
 @click.command("restore", cls=StrictCommand)
-@file_argument
+@click.argument("file", type=click.Path(path_type=Path), required=False)
 @click.option(
     "--config",
     "path",
@@ -61,7 +63,14 @@ from souverix.trust.durable_files import write_durably
     help="The controller's configuration file. If it does not exist, it is restored from the backup.",
 )
 @key_option
-def restore_command(file: Path, path: Path, key_file: BinaryIO | None) -> None:
+@click.option(
+    "--print-proof",
+    is_flag=True,
+    help="Restore nothing, and print the running controller's proof for `souverixctl --restore-proof`.",
+)
+def restore_command(
+    file: Path | None, path: Path, key_file: BinaryIO | None, print_proof: bool
+) -> None:
     """Restore a controller from a manual or scheduled backup.
 
     Verifies the backup, then writes its event log, blobs, payloads, keys and certificates to the configured locations.
@@ -74,7 +83,14 @@ def restore_command(file: Path, path: Path, key_file: BinaryIO | None) -> None:
     \b
     souverix-controller restore global.tar --config /etc/souverix/global.toml
     souverix-controller restore global.tar.age --key-file backup-key.txt --config /etc/souverix/global.toml
+    souverix-controller restore --print-proof --config /etc/souverix/global.toml
     """
+    if print_proof == (file is not None):
+        raise click.UsageError("specify either a backup file or --print-proof")
+    if file is None:
+        with exit_on_error():
+            click.echo(_read_restore_proof(path))
+        return
     with exit_on_error(), file.open("rb") as backup_file:
         reader = BackupReader(backup_file, read_key_file(key_file))
         click.echo(format_backup_summary(reader.manifest))
@@ -122,6 +138,16 @@ def restore_command(file: Path, path: Path, key_file: BinaryIO | None) -> None:
     click.echo(
         f"next step: {start_command if service.unit else f'souverix-controller run --config {path}'}"
     )
+
+
+def _read_restore_proof(path: Path) -> str:
+    """Computes the restore proof from a replica's files. Raises `RestoreRejected`, `ConfigError` or `OSError`."""
+    config = load_config(path)
+    with find_service(path).as_user():
+        stored = IncarnationFile(config.controller.data_dir).load()
+        if stored.has_ended or not stored.incarnation:
+            raise RestoreRejected("there is no restore proof yet; start this replica first")
+        return compute_restore_proof(load_signer(config), stored.incarnation)
 
 
 def _restore_config(path: Path, configuration: bytes | None) -> None:
@@ -175,7 +201,9 @@ def _print_restore_result(restore_result: RestoreResult, config: ControllerConfi
             "after the backup are valid again until the revocation is recovered from a peer\nif the "
             "controller has children, it starts in recovery mode, and rejects new domain secrets and "
             f"new controllers until {catch_up}you confirm the membership. Review it with:\n  "
-            f"{PREVIEW_COMMAND}"
+            f"{PREVIEW_COMMAND}\nuntil then, adding users, roles, replicas or controllers requires the "
+            "restore proof, as does the confirmation. Once the controller is running, print it with:\n  "
+            "souverix-controller restore --print-proof --config FILE"
         )
     if config.log.member_address and not restore_result.later_commits:
         click.echo(

@@ -242,6 +242,11 @@ class Replica:
         return recovery.is_recovering(self.state, self.identity)
 
     @property
+    def needs_restore_proof(self) -> bool:
+        """Whether granting access currently requires the restore proof (see `controller.pki.restore_proof`)."""
+        return recovery.has_unfinished_recovery(self.state, self.identity)
+
+    @property
     def log_storage(self) -> LogStorage | None:
         """Disk usage of the log when last measured; None before the first measurement."""
         return self.log.last_storage if isinstance(self.log, ArchivedLog) else None

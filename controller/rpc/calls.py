@@ -32,6 +32,7 @@ from controller.errors.status import abort, error_to_status
 from controller.eventlog.errors import LogError
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment.tokens import redact_tokens
+from controller.pki.restore_proof import is_restore_proof
 from controller.replica.replica import Replica
 from controller.rpc.current_reads import ReadFreshnessChecker
 from controller.rpc.request_fields import check_times, names_to_ids, reject_unknown_fields
@@ -54,6 +55,9 @@ PRINCIPAL_METADATA = "souverix-principal"
 #: Metadata keys for the audit log: the caller's percent-encoded justification, and its self-reported client type.
 REASON_METADATA = "souverix-reason"
 CLIENT_METADATA = "souverix-client"
+
+#: Metadata key for the restore proof.
+RESTORE_PROOF_METADATA = "souverix-restore-proof"
 
 ANONYMOUS = "user:anonymous"
 
@@ -95,6 +99,21 @@ def get_caller(context: grpc.aio.ServicerContext[Any, Any]) -> Caller:
         justification=unquote(reason) if reason else "",
         client=str(client) if client in CLIENTS else "api",
     )
+
+
+def get_checked_caller(replica: Replica, context: grpc.aio.ServicerContext[Any, Any]) -> Caller:
+    """Builds the `Caller` like `get_caller`, and checks its restore proof if `replica` needs one.
+
+    Call this as soon as the RPC is authenticated. By the time that a write commits, the caller's revocation may have
+    returned and ended the recovery.
+    """
+    caller = get_caller(context)
+    if not replica.needs_restore_proof:
+        return caller
+    proof = str(dict(context.invocation_metadata() or ()).get(RESTORE_PROOF_METADATA, ""))
+    if is_restore_proof(proof, replica.signer, replica.incarnation):
+        return caller
+    return caller._replace(unproven_at=replica.config.controller.id)
 
 
 def _parse_principal(header_value: str | bytes) -> str:

@@ -20,7 +20,7 @@ from controller.auth.authorizer import Authorizer
 from controller.auth.caller import Caller
 from controller.errors.exceptions import ServiceError
 from controller.replica.replica import Replica
-from controller.rpc.calls import RejectionAudit, get_caller, rpc_type_name
+from controller.rpc.calls import RejectionAudit, get_checked_caller, rpc_type_name
 from controller.rpc.redaction import redact_watch
 from controller.rpc.request_fields import check_times, reject_unknown_fields
 from controller.rpc.token_anchors import TokenAnchors
@@ -46,6 +46,7 @@ class Services:
     """The registry of a replica's client-facing services."""
 
     def __init__(self, replica: Replica) -> None:
+        self._replica = replica
         self._anchors = TokenAnchors(replica)
         self._methods: dict[str, tuple[MethodDescriptor, Handler]] = {}
 
@@ -64,7 +65,7 @@ class Services:
             serve: Any = handler
             if "resume_token" in method.input_type.fields_by_name:
                 serve = partial(self._anchors.watch, partial(redact_watch, serve))
-            handlers[method.name] = _rpc_handler(method, serve)
+            handlers[method.name] = _rpc_handler(self._replica, method, serve)
         for server in to:
             server.add_generic_rpc_handlers(
                 [grpc.method_handlers_generic_handler(service.full_name, handlers)]
@@ -91,18 +92,20 @@ class Services:
         return message_factory.GetMessageClass(method.input_type), unary
 
 
-def _rpc_handler(method: MethodDescriptor, handler: Any) -> grpc.RpcMethodHandler[Any, Any]:
+def _rpc_handler(
+    replica: Replica, method: MethodDescriptor, handler: Any
+) -> grpc.RpcMethodHandler[Any, Any]:
     if method.server_streaming:
 
         async def stream(request: Any, context: Any) -> AsyncIterator[Message]:
-            async for response in handler(request, get_caller(context)):
+            async for response in handler(request, get_checked_caller(replica, context)):
                 yield response
 
         call: Any = stream
     else:
 
         async def unary(request: Any, context: Any) -> Message:
-            return await handler(request, get_caller(context))
+            return await handler(request, get_checked_caller(replica, context))
 
         call = unary
     kind = rpc_type_name(method.client_streaming, method.server_streaming)

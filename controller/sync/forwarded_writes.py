@@ -143,6 +143,7 @@ class WriteForwarder:
                     traceparent=current(),
                     justification=caller.justification,
                     client=caller.client,
+                    unproven_at=caller.unproven_at,
                 )
             )
         )
@@ -169,7 +170,10 @@ class WriteForwarder:
             tuple(forward.groups),
             justification=forward.justification,
             client=forward.client,
+            unproven_at=forward.unproven_at,
         )
+        if self._replica.needs_restore_proof:
+            caller = caller._replace(unproven_at=self._replica.config.controller.id)
         parent = parse(forward.traceparent)
         with self._replica.telemetry.span("sync.forward", kind="SERVER", parent=parent):
             reply = await self._execute_or_relay(driver, forward, caller)

@@ -36,6 +36,7 @@ def context_fields(settings: ChainMap[str, Any]) -> dict[str, Any]:
         if field.name in command_line
     }
     values.pop("traceparent", None)  # Specific to one invocation; see `Session.trace`.
+    values.pop("restore_proof", None)  # Never stored in a context.
     if "timeout" in command_line:
         values["timeout_s"] = duration_seconds(parse_duration(command_line["timeout"]))
     return values

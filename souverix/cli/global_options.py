@@ -101,6 +101,10 @@ _GLOBAL_OPTIONS = {
         "DNS name to verify in the server certificate, such as region-a.global.fleet.example. Default: "
         "the host in --server."
     ),
+    "--restore-proof PROOF": (
+        "Output of `souverix-controller restore --print-proof`. A restored controller requires it to "
+        "grant access or to confirm its membership."
+    ),
     "--timeout DURATION": (
         "How long to wait for a response to start, such as 30s. Extended automatically on slow links. "
         "Does not apply to watches, waits or verification. Default: 10s."

@@ -57,7 +57,11 @@ class Session:
     @property
     def context(self) -> Context:
         """The server addresses and credentials. Raises BadInput."""
-        return replace(client_context(self._settings), traceparent=self.trace)
+        return replace(
+            client_context(self._settings),
+            traceparent=self.trace,
+            restore_proof=self._settings.get("restore_proof", ""),
+        )
 
     @property
     def context_name(self) -> str:

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any, NamedTuple, Self
+from urllib.parse import quote
 
 import grpc
 
@@ -81,6 +82,8 @@ class Context:
     current: bool = False
     #: The W3C traceparent to attach to RPCs.
     traceparent: str = ""
+    #: The output of `souverix-controller restore --print-proof`, without which a restored controller grants no access.
+    restore_proof: str = field(default="", repr=False)
 
     @classmethod
     def load(cls, name: str = "", **overrides: Any) -> Self:
@@ -177,6 +180,7 @@ class Context:
             # "current" tells the controller to fail the read rather than return stale data.
             ("souverix-read", "current" if self.current else ""),
             ("authorization", f"Bearer {token}" if token else ""),
+            ("souverix-restore-proof", quote(self.restore_proof.strip(), errors="replace")),
             *AUDIT_METADATA.get(),
         )
         return tuple(pair for pair in pairs if pair[1])
@@ -224,7 +228,9 @@ class ContextsFile(NamedTuple):
                 "config set-context`",
             )
         types = {
-            field.name: _TYPES[field.type] for field in fields(Context) if field.name != "token"
+            field.name: _TYPES[field.type]
+            for field in fields(Context)
+            if field.name not in ("token", "restore_proof")
         }
         for entry, value in self.contexts[name].items():
             if not isinstance(value, types.get(entry, ())):

@@ -187,8 +187,16 @@ class Controller(Host):
         return list(self.api.ListAttentionItems(request).items)
 
     def create_token(self, *options: object) -> str:
-        """Returns a new join token for this domain. `options` are those of `souverixctl create token`."""
-        return str(self.ctl("create", "token", self.name, *options, "-o", "json").json["fullToken"])
+        """Returns a new join token for this domain. `options` are those of `souverixctl create token`.
+
+        Presents the restore proof if the controller asks for it.
+        """
+        command = ("create", "token", self.name, *options, "-o", "json")
+        output = self.ctl(*command, code=None)
+        if "RESTORE_PROOF_REQUIRED" in output.err:
+            output = self.ctl(*command, self.restore_proof_option())
+        assert output.code == 0, output.err
+        return str(output.json["fullToken"])
 
     def join_by_files(self, token: str) -> None:
         """Joins without a network, and issues a certificate to the local administrator."""
@@ -223,10 +231,18 @@ class Controller(Host):
         self.start()
         return output
 
-    def confirm_membership(self, *options: object, code: int = 0) -> Output:
+    def restore_proof_option(self) -> str:
+        """Prints the restore proof on this host, and returns it as an option for `souverixctl`."""
+        proof = self.run("restore", "--print-proof", "--config", self.settings_file).out
+        return f"--restore-proof={proof.strip()}"
+
+    def confirm_membership(self, *options: object, code: int | None = 0) -> Output:
         """Runs `souverixctl federation confirm-membership`, which ends recovery mode."""
         return self.ctl(
-            "federation confirm-membership --reason reviewed --yes", *options, code=code
+            "federation confirm-membership --reason reviewed --yes",
+            self.restore_proof_option(),
+            *options,
+            code=code,
         )
 
     def export_bundle(self, to: Controller, *options: object) -> list[Path]:

@@ -389,7 +389,7 @@ def test_an_island_whose_key_grant_was_lost_asks_to_be_joined_again(fleet: Fleet
     join_again()
     root.restore(backup)
     fleet.advance(seconds=5)
-    root.ctl("federation confirm-membership --reason reviewed --yes")
+    root.confirm_membership()
     root.send_bundle(island, "--full")
     fleet.advance(seconds=5)
 

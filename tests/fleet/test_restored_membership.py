@@ -53,7 +53,7 @@ def test_a_stolen_zone_does_not_get_the_password_that_was_changed_to_lock_it_out
 
     root.restore(backup)
     fleet.advance(seconds=RECONNECT_TIME_S)
-    root.ctl("federation confirm-membership --reason reviewed --yes")
+    root.confirm_membership()
     stolen.start()
     fleet.advance(seconds=RECONNECT_TIME_S)
 

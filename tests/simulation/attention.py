@@ -5,7 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from functools import partial
 
-from controller.features.attention.checks.controllers import check_recovery_mode, check_revocation
+from controller.features.attention.checks.controllers import (
+    check_log_rollback,
+    check_recovery_mode,
+    check_revocation,
+)
 from controller.features.attention.probes.grants import (
     INACTIVE_KEY_REASONS,
     check_rejected_grants,
@@ -83,7 +87,10 @@ def _iter_actions(fleet: Fleet) -> Iterator[Action]:
     """Yields the requested actions, upstream first."""
     command: Decide
     # The item of any other controller in recovery mode says that it ends the mode by catching up with its parent.
-    if _list_next_steps(check_recovery_mode, fleet.root, fleet.root.domain):
+    if any(
+        recovery.PREVIEW_COMMAND in _list_next_steps(check, fleet.root, fleet.root.domain)
+        for check in (check_recovery_mode, check_log_rollback)
+    ):
         yield "confirms the membership", fleet.root, confirm_membership
     members = [each for each in fleet.members if not each.has_left]
     for each in members[1:]:

@@ -208,3 +208,10 @@ class Cluster:
                 f"--config={federation.config_path(domain, number)}",
                 f"--key-file={federation.directory / 'offline' / 'backup-key.txt'}",
             )
+
+    def confirm_membership(self, domain: str) -> None:
+        """Ends a restored domain's recovery, with the proof from its first replica. Raises `AssertionError`."""
+        config = f"--config={self.federation.config_path(domain, 1)}"
+        log = self.federation.run("proof", "controller.main", "restore", "--print-proof", config)
+        options = ("--reason=restore", "--yes", f"--restore-proof={log.splitlines()[-1]}")
+        self.ctl(domain, "federation", "confirm-membership", *options)

@@ -199,8 +199,7 @@ class Run:
 
         self._retry(expect_alert)
         self._report("confirm the membership")
-        confirm = ("federation", "confirm-membership", "--reason=restore", "--yes")
-        self._retry(partial(self._cluster.ctl, ROOT, *confirm))
+        self._retry(partial(self._cluster.confirm_membership, ROOT))
 
     def _await_recovery(self) -> None:
         self._history.record(Healed())

@@ -208,8 +208,11 @@ class LocalFederation(LocalLayout):
         self.wait_for_authority(domain)
         return self.client(domain)
 
-    def run(self, name: str, module: str, *arguments: str) -> None:
-        """Runs one of our programs to completion. Raises `AssertionError` with its output if it fails."""
+    def run(self, name: str, module: str, *arguments: str) -> str:
+        """Runs one of our programs to completion, and returns the log of all runs with this `name`.
+
+        Raises `AssertionError` with that log if the program fails.
+        """
         running = start_process(
             self.directory, name, [sys.executable, "-P", "-m", module, *arguments]
         )
@@ -217,7 +220,9 @@ class LocalFederation(LocalLayout):
             code = running.process.wait(2 * START_TIMEOUT_S)
         finally:
             running.stop()
-        assert code == 0, f"{name} failed: {running.log_path.read_text()}"
+        log = running.log_path.read_text()
+        assert code == 0, f"{name} failed: {log}"
+        return log
 
     # Processes.
 

@@ -154,6 +154,9 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
             self._check_child_id(spec, domain)
         elif spec.node:
             check_not_retired(self._state, f"nodes/{spec.node}", domain)
+        if spec.kind not in enrollments.KINDS:
+            # This includes a child controller, whose CA can issue user certificates.
+            caller.require_restore_proof(f"create a {enum_field_name(spec, 'kind').lower()} token")
         directory = ReplicaDirectory(self._replica)
         addresses = await directory.addresses()
         replicas = (

@@ -304,6 +304,8 @@ class UserRenewal(ServicePart):
                 "RENEWAL_NOT_A_USER", f"{caller.principal} did not present a user certificate"
             )
         self._renewals.check_due(client)
+        # A renewal would escape a revocation by serial number, and outlast one that expires with the certificate.
+        caller.require_restore_proof("renew a user certificate")
         ca_certificates = self._authenticator.trusted_cas(client.domain)
         lifetime = _get_renewal_lifetime(
             parse_pem(client.leaf)[0], [ca.not_valid_after_utc for ca in ca_certificates]

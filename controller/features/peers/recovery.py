@@ -126,6 +126,7 @@ class MembershipConfirmation(ServicePart):
         Raises:
             InvalidField: If the request is invalid.
             NotFound: If a controller is unknown.
+            RestoreProofRequired: If the recovery is unfinished, and the caller did not present the restore proof.
             EtagMismatch: If the membership has changed since the preview.
             InsufficientAutonomy: If the change requires autonomy that this controller does not have.
             WrongState: If `void_writes` is set but no restore was detected, a child cannot be admitted, or a replaced
@@ -148,6 +149,7 @@ class MembershipConfirmation(ServicePart):
                 raise InvalidField("admit", f"includes {member.controller}, which is also excluded")
             member.admitted = True
         if not request.validate_only:
+            caller.require_restore_proof("confirm the membership")
             _check_replacements_decided(preview.members)
         revocations = (
             await self._build_revocations(preview, excluded_members, reason)

@@ -65,6 +65,27 @@ def check_binding(change: RecordChange[access_pb2.RoleBindingSpec]) -> None:
         )
 
 
+def check_binding_after_restore(change: RecordChange[access_pb2.RoleBindingSpec]) -> None:
+    """Requires the restore proof for a role binding, unless the change only withdraws access.
+
+    An edit that keeps the caller as a member also needs the proof, because it could win a conflict with a lost edit
+    that removed the caller. Raises `RestoreProofRequired`.
+    """
+    old, new, caller = change.old, change.new, change.caller
+    if new is None or not caller.unproven_at:
+        return
+    members = set(new.members)
+    only_withdraws = (
+        old is not None
+        and (new.role, members) != (old.role, set(old.members))
+        and Role(old.role).includes(Role(new.role))
+        and members.issubset(old.members)
+        and members.isdisjoint((caller.principal, *caller.groups))
+    )
+    if not only_withdraws:
+        caller.require_restore_proof("grant a role")
+
+
 def check_measurements(change: RecordChange[artifact_pb2.ArtifactSpec]) -> None:
     """Requires the domain-admin role to write an artifact that contains TPM measurements. Raises `AccessDenied`.
 

@@ -132,7 +132,7 @@ CHECKS: Final[dict[Aspect, tuple[AdmissionCheck, ...]]] = {
         secret_checks.check_recovery_mode,
     ),
     DOMAIN_SPEC: (fact_checks.check_domain_existence,),
-    ROLE_BINDING: (fact_checks.check_binding,),
+    ROLE_BINDING: (fact_checks.check_binding, fact_checks.check_binding_after_restore),
     SUPPLY_POLICY: (policy_checks.check_supply_policy,),
 }
 

@@ -322,7 +322,10 @@ class World:
         controller, parent = self.controllers[domain], PARENTS[domain]
         self._confirm_membership_if_asked(self.controllers[parent])
         command = f"create token {parent} --child {domain} --replace --reason lost -o json"
-        token = self.controllers[parent].ctl(command, code=None)
+        issuer = self.controllers[parent]
+        token = issuer.ctl(command, code=None)
+        if "RESTORE_PROOF_REQUIRED" in token.err:
+            token = issuer.ctl(command, issuer.restore_proof_option(), code=None)
         if token.code:
             return
         controller.stop()
@@ -410,14 +413,13 @@ class World:
         self.advance(JOIN_TIME_S)
         if controller.name not in _list_flagged_domains(controller, "confirm-membership"):
             return
-        command = "federation confirm-membership --reason reviewed --yes"
-        if controller.ctl(command, code=None).code:
+        if controller.confirm_membership(code=None).code:
             # A child that was rebuilt after the backup needs an explicit decision.
             admissions = [
                 f"--admit={item['resource'].rpartition('/')[2]}"
                 for item in _list_attention_items(controller, "confirm-membership --admit")
             ]
-            controller.ctl(command, *admissions, code=None)
+            controller.confirm_membership(*admissions, code=None)
 
     def _check_nothing_is_unknown(self) -> None:
         homes = {node_id: _get_reached(node) for node_id, node in self.nodes.items()}

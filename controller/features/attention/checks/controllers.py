@@ -205,18 +205,34 @@ def check_log_rollback(context: CheckContext, domain: str) -> CheckResult:
     """Checks whether the event log of a domain's controller was recently rolled back, for example by a restore.
 
     A single rollback has low severity, because lost events and conflicts are reported separately. The item expires
-    after a fixed time.
+    after a fixed time, unless it is the only item for an unfinished recovery.
     """
-    record = get_authority_table(context.state_view).records.get(domain)
+    authority = get_authority_table(context.state_view)
+    record = authority.records.get(domain)
     controller = record.controller if record is not None else ""
     rollback = get_latest_record(context.state_view, domain)
     if rollback is None:
         return CheckResult()
     since_ms = rollback.time.ToMilliseconds()
     end_ms = since_ms + int(context.limits.outcome_shown_for_s * 1000)
-    if context.now_ms >= end_ms:
+    is_recovering_leaf = (
+        not rollback.HasField("end_time")
+        and authority.is_within(domain, context.own_domain)
+        and not any(recovery.descendant_controllers(authority, domain))
+    )
+    if context.now_ms >= end_ms and not is_recovering_leaf:
         return CheckResult()
     severity, consequence = Severity.LOW, "The controller recovers missing events from its peers"
+    next_step = f"souverixctl get conflicts --domain {domain} --open"
+    if is_recovering_leaf:
+        consequence += (
+            ". Granting access and renewing user certificates require the restore proof until "
+        )
+        if record is not None and record.parent:
+            consequence += "it has caught up with its parent, or "
+        else:
+            next_step = recovery.PREVIEW_COMMAND
+        consequence += "an administrator confirms its membership"
     if rollback.repeats > MAX_REPEATS_PER_RESTORE:
         severity = Severity.HIGH
         consequence = "This has happened repeatedly, so a clone of the controller may be running; stop the clone"
@@ -228,9 +244,9 @@ def check_log_rollback(context: CheckContext, domain: str) -> CheckResult:
         since_ms,
         f"the event log of {controller} was rolled back to an earlier copy and continues as "
         f"incarnation {rollback.incarnation}. {consequence}",
-        f"souverixctl get conflicts --domain {domain} --open",
+        next_step,
     )
-    return CheckResult((condition,), end_ms)
+    return CheckResult((condition,), None if is_recovering_leaf else end_ms)
 
 
 RECOVERY_MODE = AttentionKind(
@@ -259,7 +275,7 @@ def check_recovery_mode(context: CheckContext, domain: str) -> CheckResult:
         since_ms,
         f"{record.controller} was restored from a backup and may trust controllers that have since "
         f"been removed. It rejects new domain secrets and new controllers until {catch_up_clause}an "
-        "administrator confirms its membership list",
+        "administrator confirms its membership list with the restore proof",
         recovery.PREVIEW_COMMAND,
     )
     return CheckResult((condition,))

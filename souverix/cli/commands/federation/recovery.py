@@ -52,6 +52,8 @@ def confirm_membership(session: Session, **option_values: Any) -> None:
     Every controller that stays TRUSTED receives the secret encryption keys, including keys created after the backup.
     Preview the members with --dry-run first, and compare them with your own records.
 
+    After a restore, pass --restore-proof with the output of `souverix-controller restore --print-proof`.
+
     \b
     souverixctl federation confirm-membership --dry-run
     souverixctl federation confirm-membership --exclude zone-2-control --void-writes --reason "stolen on Monday"

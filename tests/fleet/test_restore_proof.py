@@ -1,0 +1,114 @@
+"""Tests that an administrator who was revoked after a backup cannot use its restore to regain access."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
+from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
+
+CONFIRM = "federation confirm-membership --reason reviewed --yes"
+REVOKE = "pki revoke user:mallory --reason dismissed"
+
+
+def assert_needs_proof(at: Controller, *command: object, user: str = "") -> None:
+    assert "RESTORE_PROOF_REQUIRED" in at.ctl(*command, user=user, code=4).err
+
+
+def test_revoked_administrator_can_neither_grant_access_nor_end_the_recovery(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    mallory = fleet.add_user("mallory", "fleet-admin")
+    root.ctl(
+        "create role-binding global/team --role=operator --member=user:mallory --member=user:bob"
+    )
+    backup = root.back_up()
+    root.ctl(REVOKE)
+    fleet.advance(seconds=5)
+    fleet.partition(zone)
+    root.restore(backup)
+
+    for command in (
+        CONFIRM,
+        f"{CONFIRM} --restore-proof=güessed",
+        "create token global --user eve",
+        "create token global --replica r2",
+        "create token global --child zone --replace --reason lost",
+        "create role-binding global --role=fleet-admin --member=user:eve",
+        "set role-binding global/team --member=user:eve",
+        "set role-binding global/team --member=user:bob --role=fleet-admin",
+        "set role-binding global/team --member=user:mallory",
+    ):
+        assert_needs_proof(root, command, user=mallory)
+
+    root.ctl("set role-binding global/team --member=user:bob")
+    root.ctl("delete role-binding global/team")
+    root.ctl(REVOKE)
+    root.ctl("federation revoke-controller zone-control --reason stolen")
+    root.ctl(
+        "create role-binding global --role=viewer --member=user:bob", root.restore_proof_option()
+    )
+    root.confirm_membership()
+    root.ctl("create token global --user bob")
+
+
+def test_proof_is_valid_on_every_replica_but_only_for_one_restore(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    share_logs_between_replicas(monkeypatch)
+    root = fleet.root
+    backup = root.back_up()
+    root.restore(backup)
+    earlier_proof = root.restore_proof_option()
+    root.restore(backup)
+    proof = root.restore_proof_option()
+    assert_needs_proof(root, CONFIRM, earlier_proof)
+
+    with fail_over_to_standby(root):
+        fleet.advance(seconds=3)
+        assert root.restore_proof_option() == proof
+    fleet.advance(seconds=10)
+
+    assert_needs_proof(root, CONFIRM)
+    root.ctl(CONFIRM, proof)
+
+
+def test_root_without_children_asks_for_a_confirmation_before_renewing_users(fleet: Fleet) -> None:
+    root = fleet.root
+    root.restore(root.back_up())
+    fleet.clock.block(seconds=3 * 86_400)
+    fleet.advance(seconds=5)
+
+    assert "restore proof" in root.ctl("auth renew", code=None).err
+    [item] = root.attention("LOG_ROLLED_BACK")
+    assert "confirm-membership" in item.next_step
+
+    root.confirm_membership()
+    fleet.advance(seconds=5)
+    assert not root.attention("LOG_ROLLED_BACK")
+
+
+def test_air_gapped_leaf_needs_the_proof_until_it_has_caught_up(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_air_gapped_controller("zone")
+    root.send_bundle(zone)
+    zone.restore(zone.back_up())
+    assert_needs_proof(zone, "create token zone --user eve")
+
+    zone.send_bundle(root)
+    fleet.advance(seconds=3)
+    root.send_bundle(zone)
+    fleet.advance(seconds=3)
+
+    zone.ctl("create token zone --user eve")
+
+
+def test_forwarding_does_not_avoid_the_proof(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    root.ctl("federation transfer-authority zone --reason test --to", zone.id)
+    fleet.advance(seconds=5)
+    root.restore(root.back_up())
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    grant = "create role-binding zone --role=domain-admin --member=user:eve"
+
+    assert_needs_proof(root, grant)
+
+    assert f"by {zone.id}" in root.ctl(grant, root.restore_proof_option()).out
