@@ -368,7 +368,8 @@ class OidcSection:
     name: Id
     #: The required value of the `iss` claim.
     issuer: NonEmptyString
-    #: A value that the `aud` claim must contain.
+    #: A value that the `aud` claim must contain. Give each controller its own, such as "souverix-zone-1", or a
+    #: compromised controller can replay its users' tokens at the others.
     audience: NonEmptyString
     #: JWKS file containing the provider's public keys. If set, only these keys are trusted, and the file is checked for
     #: changes every second. If unset, the controller fetches the keys from the issuer.

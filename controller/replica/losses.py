@@ -17,6 +17,7 @@ from controller.fleet.supply.missing_content import (
 )
 from controller.pki.domain_keys import DomainKeys
 from controller.replica.replica import Replica
+from controller.replica.revoked_writes import list_revoked_writes
 from controller.scheduling.sliced_scan import iter_in_slices
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Origin, StreamId
@@ -33,12 +34,17 @@ READ_BYTES = 256 * 1024
 async def list_losses(replica: Replica) -> list[Loss]:
     """Lists the data lost in the last restore: audit entries, artifact content and secret decryption keys.
 
-    The list can grow while events are still being recovered from peers. The caller must filter the list by the user's
-    permissions. Raises `LogError`.
+    The list starts with the writes of revoked users, and can grow while events are still being recovered from peers.
+    The caller must filter the list by the user's permissions. Raises `LogError`.
     """
     audit_gaps = await _find_audit_gaps(replica)
     secrets = [loss async for loss in iter_in_slices(scan_secrets(replica)) if loss is not None]
-    return [*audit_gaps, *_find_missing_content(replica), *secrets]
+    return [
+        *await list_revoked_writes(replica),
+        *audit_gaps,
+        *_find_missing_content(replica),
+        *secrets,
+    ]
 
 
 def scan_secrets(replica: Replica) -> Iterator[Loss | None]:

@@ -40,7 +40,7 @@ class SignInSection:
     issuer: Annotated[
         str, Rule("an https:// URL, or an http:// URL on a loopback address", is_private_url)
     ]
-    #: The console's OIDC client ID. Must match the controllers' `access.oidc.audience`.
+    #: The console's OIDC client ID. Must match the controller's `access.oidc.audience`.
     client_id: _NonEmptyString
     #: File that contains the OIDC client secret. Leave empty for a public client.
     client_secret_file: str = ""

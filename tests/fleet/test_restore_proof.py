@@ -112,3 +112,52 @@ def test_forwarding_does_not_avoid_the_proof(fleet: Fleet) -> None:
     assert_needs_proof(root, grant)
 
     assert f"by {zone.id}" in root.ctl(grant, root.restore_proof_option()).out
+
+
+@pytest.mark.parametrize(
+    "withdrawal",
+    [REVOKE, "delete role-binding global/team", "set role-binding global/team --member=user:bob"],
+)
+def test_writes_are_listed_once_the_revocation_is_recovered(fleet: Fleet, withdrawal: str) -> None:
+    root, zone, mallory = fleet.root, fleet.add_controller("zone"), fleet.add_user("mallory")
+    root.ctl("create role-binding global/team --role=fleet-admin --member=user:mallory")
+    create = "create policy --config app:port=1 --yes"
+    root.ctl(create, "global/earlier", user=mallory)
+    backup = root.back_up()
+    root.ctl(withdrawal)
+    fleet.advance(seconds=5)
+    fleet.partition(zone)
+    root.restore(backup)
+    root.ctl(create, "global/planted", user=mallory)
+    root.ctl(create, "global/honest")
+
+    fleet.heal(zone)
+    fleet.advance(seconds=RECONNECT_TIME_S + 10)
+
+    [item] = root.attention("REVOKED_USER_WRITES")
+    assert "made 1 write in global after the restore" in item.cause
+    assert "planted" in item.cause
+    assert "planted" in root.ctl(item.next_step.removeprefix("souverixctl ")).out
+    assert "review: user:mallory" in root.confirm_membership().out
+    root.stop()
+    root.start()
+    fleet.advance(seconds=10)
+    assert root.attention("REVOKED_USER_WRITES")
+
+
+def test_leaf_lists_the_writes_after_catching_up(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    mallory = fleet.add_user("mallory", "fleet-admin")
+    backup = zone.back_up()
+    zone.ctl("create token zone --node earlier", user=mallory)
+    root.ctl(REVOKE)
+    fleet.advance(seconds=10)
+    fleet.partition(zone)
+    zone.restore(backup)
+    zone.ctl("create token zone --node planted", user=mallory)
+
+    fleet.heal(zone)
+    fleet.advance(seconds=RECONNECT_TIME_S + 10)
+
+    [item] = zone.attention("REVOKED_USER_WRITES")
+    assert "user:mallory, whose certificate is revoked, made 1 write" in item.cause

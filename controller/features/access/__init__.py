@@ -8,8 +8,10 @@ from controller.features.access.api import AccessChecks, RoleBindingMethods
 from controller.features.access.ca_key import CaKeyMonitor
 from controller.features.access.certificates import CertificateReloader
 from controller.features.access.monitoring import CertificateExpiry, RevokedCallerMonitor
+from controller.features.access.oidc_audiences import AudiencePublisher
 from controller.features.access.revocation_api import RevocationService
-from controller.fleet.attention.signals import CaKeySignal, CertificateSignal
+from controller.features.access.revoked_writes import RevokedWritesMonitor
+from controller.fleet.attention.signals import CaKeySignal, CertificateSignal, RevokedUserWrites
 from controller.fleet.revocation.entries import RevokedCaller
 from controller.pki.certificate_inventory import CertificateInventory
 from controller.pki.renewal import ControllerCertificateRenewer
@@ -25,6 +27,10 @@ def install(host: Host) -> None:
     host.serve(revocation_pb2, RevocationService(replica))
     if authenticator is None:
         return
+    host.run_on_leader(AudiencePublisher(replica))
+    revoked_writes = RevokedWritesMonitor(replica)
+    host.run_on_leader(revoked_writes)
+    host.signals.provide(RevokedUserWrites, revoked_writes.signals)
     addresses = [
         address for address in (config.listen.address, config.listen.user_address) if address
     ]

@@ -148,6 +148,17 @@ class FormerDomain(NamedTuple):
     domain: str
 
 
+class RevokedUserWrites(NamedTuple):
+    """A user wrote to a domain between a restore and the recovery of that user's revocation."""
+
+    domain: str
+    #: The user, as "domains/{domain}/users/{principal}".
+    resource: str
+    message: str
+    #: The command that lists the writes.
+    next_step: str
+
+
 class UnknownToParent(NamedTuple):
     """The parent has rejected this controller as unknown, or has never sent its grant."""
 

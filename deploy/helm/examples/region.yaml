@@ -20,7 +20,8 @@ controller:
       oidc:
         name: corp
         issuer: https://login.example.net/realms/fleet
-        audience: souverix-console
+        # Each controller needs its own audience.
+        audience: souverix-region-a
     history:
       copies: s3://bucket/region-a
     webhooks:
@@ -46,4 +47,4 @@ console:
     public_url: https://console.example.net
     sign_in:
       issuer: https://login.example.net/realms/fleet
-      client_id: souverix-console
+      client_id: souverix-region-a

@@ -86,7 +86,7 @@ console:
     public_url: ""                 # such as https://console.example.net
     # sign_in:
     #   issuer: https://login.example.net/realms/fleet
-    #   client_id: souverix-console
+    #   client_id: souverix-region-a
   service:
     type: ClusterIP
     annotations: {}

@@ -17,7 +17,7 @@ from souverix.cli.session import Session, Verb
 from souverix.client.errors import BadInput
 from souverix.formatting import format_count
 from souverix.settings.options import option
-from souverix.v1 import controller_pb2
+from souverix.v1 import backup_pb2, controller_pb2
 
 MEMBER_COLUMNS: Columns = {
     **build_field_columns("controller", "domain", "parent", "state", "events_since_restore"),
@@ -104,7 +104,10 @@ def _show_preview(session: Session, preview: controller_pb2.ConfirmMembershipRes
     session.output.line(*parts, f"etag {preview.etag}")
     show_table(session, MEMBER_COLUMNS, preview.members, "no downstream controllers")
     for loss in preview.losses:
-        session.output.line(f"not recovered: {loss.resource}: {loss.message}")
+        if loss.kind == backup_pb2.LOSS_KIND_REVOKED_USER_WRITES:
+            session.output.line(f"review: {loss.message}")
+        else:
+            session.output.line(f"not recovered: {loss.resource}: {loss.message}")
         session.output.line(f"  next: {loss.fix}")
     if preview.omitted_loss_count:
         session.output.line(f"not recovered: {preview.omitted_loss_count} more")
