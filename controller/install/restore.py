@@ -147,7 +147,7 @@ def _read_restore_proof(path: Path) -> str:
         stored = IncarnationFile(config.controller.data_dir).load()
         if stored.has_ended or not stored.incarnation:
             raise RestoreRejected("there is no restore proof yet; start this replica first")
-        return compute_restore_proof(load_signer(config), stored.incarnation)
+        return compute_restore_proof(load_signer(config).storage_key, stored.incarnation)
 
 
 def _restore_config(path: Path, configuration: bytes | None) -> None:

@@ -3,29 +3,24 @@
 A restored log may be missing the revocation of an administrator. Until the recovery has ended, a certificate and a role
 are therefore not enough to grant access, or to end the recovery.
 
-The proof is a keyed digest of the controller's incarnation. All replicas have the key, so the proof survives a
+The proof is a keyed digest of the controller's incarnation. All replicas have the storage key, so the proof survives a
 failover. Every restore starts an incarnation that was never used before, so an earlier proof is worthless.
 """
 
 from __future__ import annotations
 
 import hmac
-from collections.abc import Iterator
 
-from controller.pki.membership_cipher import MembershipCipher
-from controller.pki.signing_keys import SigningKeys
+from controller.pki.storage_cipher import StorageCipher
 
 
-def compute_restore_proof(keys: SigningKeys, incarnation: str) -> str:
+def compute_restore_proof(storage_key: bytes, incarnation: str) -> str:
     """Returns the proof for the restore that started `incarnation`."""
-    return next(_iter_proofs(keys, incarnation))
+    return StorageCipher(storage_key, "restore-proof").digest(incarnation.encode())
 
 
-def is_restore_proof(text: str, keys: SigningKeys, incarnation: str) -> bool:
+def is_restore_proof(text: str, storage_key: bytes, incarnation: str) -> bool:
     """Returns whether `text` is the proof for the restore that started `incarnation`."""
-    proofs = _iter_proofs(keys, incarnation)
-    return text.isascii() and any(hmac.compare_digest(text, proof) for proof in proofs)
-
-
-def _iter_proofs(keys: SigningKeys, incarnation: str) -> Iterator[str]:
-    return MembershipCipher(keys.history, "restore-proof").digests(incarnation.encode())
+    return text.isascii() and hmac.compare_digest(
+        text, compute_restore_proof(storage_key, incarnation)
+    )

@@ -146,8 +146,9 @@ async def _read_user_writes(
     replica: Replica, start_ms: int, end_ms: int
 ) -> AsyncIterator[tuple[str, int, audit_pb2.AuditRecord]]:
     """Yields the domain, commit time and audit record of each write that this controller accepted in a period."""
-    for stream, stream_state in list(replica.state.own_streams().items()):
-        if stream.lane is not Lane.AUDIT:
+    state = replica.state
+    for stream, stream_state in list(state.streams.items()):
+        if stream.lane is not Lane.AUDIT or stream.origin.controller != state.controller:
             continue
         index = stream_state.index
         sequence = index.last_before(start_ms) + 1

@@ -111,7 +111,7 @@ def get_checked_caller(replica: Replica, context: grpc.aio.ServicerContext[Any, 
     if not replica.needs_restore_proof:
         return caller
     proof = str(dict(context.invocation_metadata() or ()).get(RESTORE_PROOF_METADATA, ""))
-    if is_restore_proof(proof, replica.signer, replica.incarnation):
+    if is_restore_proof(proof, replica.signer.storage_key, replica.incarnation):
         return caller
     return caller._replace(unproven_at=replica.config.controller.id)
 

@@ -540,11 +540,16 @@ def test_root_with_no_known_children_rotates_the_key_shared_with_a_forgotten_chi
     assert keys_of(forgotten) == {domain_key(root)}
 
     root.restore(backup)
-    fleet.add_controller("new")
     fleet.advance(seconds=10)
 
     assert not is_recovering(root)
     assert domain_key(root) not in keys_of(forgotten)
+
+    newcomer = fleet.add_controller("new")
+    assert is_recovering(root)
+    root.confirm_membership()
+    fleet.advance(seconds=5)
+    assert domain_key(root) in keys_of(newcomer) - keys_of(forgotten)
 
 
 def test_the_signing_key_is_rotated_only_after_recovery(fleet: Fleet) -> None:

@@ -103,8 +103,6 @@ def test_air_gapped_leaf_needs_the_proof_until_it_has_caught_up(fleet: Fleet) ->
 
 def test_forwarding_does_not_avoid_the_proof(fleet: Fleet) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
-    root.ctl("federation transfer-authority zone --reason test --to", zone.id)
-    fleet.advance(seconds=5)
     root.restore(root.back_up())
     fleet.advance(seconds=RECONNECT_TIME_S)
     grant = "create role-binding zone --role=domain-admin --member=user:eve"
