@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from controller.pki.signing import Ed25519Signer
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
 
@@ -30,6 +31,7 @@ def test_revoked_administrator_can_neither_grant_access_nor_end_the_recovery(fle
     for command in (
         CONFIRM,
         f"{CONFIRM} --restore-proof=güessed",
+        f"federation register-child rogue --public-key {Ed25519Signer.generate().public_key.hex()}",
         "create token global --user eve",
         "create token global --replica r2",
         "create token global --child zone --replace --reason lost",

@@ -68,6 +68,7 @@ class ChildRegistration(ServicePart):
             if self._is_registered(child):
                 self._check_matches_registration(child, request)
             else:
+                caller.require_restore_proof("register a child controller")
                 self._add_child(context, child)
             if ca is None:
                 return
