@@ -22,9 +22,13 @@ DOMAIN_KINDS = {
 
 
 def build_child_declaration(
-    domain: str, parent: str, public_key: bytes, level: authority_pb2.AuthorityLevel, reason: str
+    domain: str,
+    parent: authority_pb2.AuthorityRecord,
+    public_key: bytes,
+    level: authority_pb2.AuthorityLevel,
+    reason: str,
 ) -> DomainDeclaration:
-    """Returns the default declaration of `domain` as a child of `parent`.
+    """Returns the default declaration of `domain` as a child of `parent`, whose autonomy it inherits.
 
     `public_key` is the child controller's signing key. `level` defaults to LOCAL, and determines the domain kind and
     sync mode. `reason` is shown to users.
@@ -34,11 +38,14 @@ def build_child_declaration(
     mode = authority_pb2.SYNC_MODE_MANUAL if is_air_gapped else authority_pb2.SYNC_MODE_CONTINUOUS
     return DomainDeclaration(
         domain=domain,
-        spec=domain_pb2.DomainSpec(parent=parent, display_name=domain, kind=DOMAIN_KINDS[level]),
+        spec=domain_pb2.DomainSpec(
+            parent=parent.domain, display_name=domain, kind=DOMAIN_KINDS[level]
+        ),
         master_of_record=get_controller_id_for_domain(domain),
         level=level,
         controller=get_controller_id_for_domain(domain),
         public_key=public_key,
+        autonomy=parent.autonomy,
         sync=authority_pb2.SyncStrategy(mode=mode),
         reason=reason,
     )

@@ -37,7 +37,7 @@ DEFAULT_STRATEGY = domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
 
 
 def full_autonomy() -> authority_pb2.Autonomy:
-    """Returns autonomy settings with every permission enabled, which is the default for a new domain."""
+    """Returns autonomy settings with every permission enabled."""
     return authority_pb2.Autonomy(
         can_operate_isolated=True, can_modify_policies=True, can_deploy_versions=True
     )

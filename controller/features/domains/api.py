@@ -14,7 +14,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from controller.auth.caller import Caller
@@ -349,7 +349,13 @@ class DomainMethods(ServicePart):
             require_unused_domain_id(context.proposal, domain, parent)
             check_depth_limit(self._state, parent)
             term = self._state.authority.get_term(parent)
-            declare_domain(context.write, declaration, term, context.proposal.wall_ms)
+            autonomy = self._state.authority.records[parent].autonomy
+            declare_domain(
+                context.write,
+                replace(declaration, autonomy=autonomy),
+                term,
+                context.proposal.wall_ms,
+            )
 
         return await write_domain(self._replica, request, caller, domain, decide, parent)
 

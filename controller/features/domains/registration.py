@@ -29,6 +29,7 @@ from controller.replica.writes import WriteContext
 from controller.rpc.services import ServicePart
 from federation.errors import AlreadyExists, InvalidField, WrongState
 from federation.events.chain import compute_key_id
+from federation.state.state import FederationState
 from federation.writes.domains import DomainDeclaration, declare_child
 from souverix.formatting import enum_field_name
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
@@ -56,10 +57,9 @@ class ChildRegistration(ServicePart):
         """
         # Store the default in the request, which may be forwarded to another domain's controller.
         request.spec.parent = request.spec.parent or self._own_domain
-        child = _parse_declaration(request)
+        child = _parse_declaration(self._state, request)
         domain, parent = child.domain, child.spec.parent
         ca = _parse_ca(request.ca_certificate, domain) if request.ca_certificate else None
-        check_domain(self._state, parent)
         if not self._is_registered(child):
             # Also check before forwarding, because an upstream controller knows more IDs than the parent.
             self._check_ids_are_free(child)
@@ -168,8 +168,10 @@ class ChildRegistration(ServicePart):
             ) from error
 
 
-def _parse_declaration(request: domain_pb2.RegisterChildRequest) -> DomainDeclaration:
-    """Validates a request and fills in the defaults. Raises `InvalidWrite`."""
+def _parse_declaration(
+    state: FederationState, request: domain_pb2.RegisterChildRequest
+) -> DomainDeclaration:
+    """Validates a request and fills in the defaults. Raises `InvalidWrite`, or `NotFound` for an unknown parent."""
     domain = check_id(request.domain_id, "domain_id")
     parent = check_id(request.spec.parent, "spec.parent")
     check_new_spec(request.spec)
@@ -179,7 +181,10 @@ def _parse_declaration(request: domain_pb2.RegisterChildRequest) -> DomainDeclar
     if request.level and request.level not in DOMAIN_KINDS:
         raise InvalidField("level", "must be REGIONAL, LOCAL or AUTONOMOUS")
     reason = request.reason or "registered with its public key"
-    child = build_child_declaration(domain, parent, request.public_key, request.level, reason)
+    check_domain(state, parent)
+    child = build_child_declaration(
+        domain, state.authority.records[parent], request.public_key, request.level, reason
+    )
     child.spec.MergeFrom(request.spec)
     controller = check_id(request.controller or child.controller, "controller")
     if request.HasField("autonomy"):

@@ -237,7 +237,7 @@ class ChildAdmission:
             )
         declaration = build_child_declaration(
             domain,
-            self._own_domain,
+            state.authority.records[self._own_domain],
             signing_key,
             record.spec.level,
             record.spec.reason or "joined with a token",
