@@ -16,13 +16,14 @@ from souverix.trust.secret_values import (
     parse_key_name,
 )
 from souverix.v1.command_pb2 import ApplyConfig
+from souverix.v1.node_pb2 import DesiredState
 from souverix.v1.policy_pb2 import PolicySpec
 from souverix.v1.secret_pb2 import Secret
 
 
-def iter_spec_secrets(spec: PolicySpec | ApplyConfig) -> Iterator[tuple[str, str]]:
+def iter_spec_secrets(spec: PolicySpec | DesiredState | ApplyConfig) -> Iterator[tuple[str, str]]:
     """Yields a (field, ciphertext) pair for each secret in `spec`. Fields have the form "sip:db.password"."""
-    attribute = "configuration" if isinstance(spec, PolicySpec) else "document"
+    attribute = "document" if isinstance(spec, ApplyConfig) else "configuration"
     for component in sorted(spec.components):
         for path, ciphertext in iter_secrets(
             struct_to_document(getattr(spec.components[component], attribute))

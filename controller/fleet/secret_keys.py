@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import hashlib
+import json
+
 from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.log_rollback import get_latest_record
 from federation.events.aspects import SECRET_KEY, WRAPPED_SECRET_KEY
+from federation.events.codec import Write
 from federation.events.identifiers import Key
 from federation.state.state import FederationState
 from souverix.internal.v1.facts_pb2 import WrappedSecretKey
@@ -74,10 +78,10 @@ def get_current_secret_key(state: FederationState, domain: str) -> SecretKey | N
     write = state.winner(published_key(domain))
     if write is None:
         return None
-    (controller, incarnation), key = write.origin, write.body()
+    key = write.body()
     is_current = (
-        controller == delivering_controller(state.authority, domain)
-        and incarnation > state.validity.restrictions.revoked_incarnation(controller)
+        write.origin.controller == delivering_controller(state.authority, domain)
+        and not is_writer_revoked(state, write)
         and key.generation >= sum(count_exclusions(state, domain).values())
         and key.epoch >= key_epoch(state, domain)
     )
@@ -92,3 +96,46 @@ def get_key_names(state: FederationState, domain: str) -> list[str]:
     names = (name for key in keys for name in (*key.earlier_names, key.name))
     # An upstream controller can also write this record. Filter the names so that it cannot obtain another domain's key.
     return [name for name in dict.fromkeys(names) if name.startswith(f"{domain}/")]
+
+
+def compute_revocation_digest(state: FederationState, domain: str) -> bytes:
+    """Identifies the revocations of controllers that could obtain a domain's keys. Empty if there are none.
+
+    Descendants receive the keys, and an ancestor can add a descendant. A count would not do, because one revocation can
+    void another.
+    """
+    tree = state.authority
+    revocations = [
+        revocation
+        for revocation in state.validity.restrictions.list_revoked_generations()
+        if revocation[0] in tree.get_branch(domain)
+    ]
+    return hashlib.sha256(json.dumps(revocations).encode()).digest()[:16] if revocations else b""
+
+
+def find_unexposed_key_names(state: FederationState, domain: str) -> set[str] | None:
+    """Returns the names of the keys that a domain has created since the last revocation that affects it.
+
+    Returns None if no revocation affects the domain. Every other key is exposed, including one whose record is void.
+    """
+    writes = state.siblings(published_key(domain))
+    digest = compute_revocation_digest(state, domain)
+    # This controller cannot verify an upstream digest, which includes the revocations in other branches.
+    is_upstream = state.controller not in state.authority.controllers_on_path(domain) and (
+        domain in state.authority.records
+    )
+    if not digest and not any(write.body().revocation_digest for write in writes):
+        return None
+    names: set[str] = set()
+    for write in writes:
+        key = write.body()
+        is_recent = key.revocation_digest == digest or (is_upstream and bool(key.revocation_digest))
+        if is_recent and not is_writer_revoked(state, write):
+            names.update([key.name, *reversed(key.earlier_names)][: 1 + key.unexposed_name_count])
+    return names
+
+
+def is_writer_revoked(state: FederationState, write: Write) -> bool:
+    """Returns whether a write was signed with a key that has since been revoked, even if the write is still valid."""
+    controller, incarnation = write.origin
+    return incarnation <= state.validity.restrictions.revoked_incarnation(controller)

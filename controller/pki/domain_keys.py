@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from controller.config.sections import ControllerSection
 from controller.fleet.secret_keys import (
+    compute_revocation_digest,
     count_exclusions,
     get_key_names,
     key_epoch,
@@ -70,13 +71,15 @@ class DomainKeys:
     def derive_public_key(self, domain: str) -> SecretKey:
         """Derives the current public key for a domain's secrets. The key store must contain `seed_entry`.
 
-        The key is derived from the set of excluded controllers, so it changes whenever a controller is excluded. A
-        restored log may be missing an exclusion, so keys that have been rotated out are never reused.
+        The key is derived from the set of excluded controllers, so it changes whenever a descendant is excluded or an
+        ancestor is revoked. A restored log may be missing an exclusion, so keys that have been rotated out are
+        never reused.
         """
         seed, state = self._store.shared.entries[self.seed_entry], self._state
         excluded, epoch = count_exclusions(state, domain), key_epoch(state, domain)
         replaced_names = replaced_key_names(state, domain)
-        salt = json.dumps([excluded, epoch], sort_keys=True)
+        revocation_digest = compute_revocation_digest(state, domain)
+        salt = json.dumps([excluded, epoch], sort_keys=True) + revocation_digest.hex()
         while True:
             salt = hashlib.sha256(salt.encode()).hexdigest()[:16]
             key = _derive_key(seed, f"{_DOMAIN_KEY}{domain}/{salt}").public_key()
@@ -86,6 +89,7 @@ class DomainKeys:
         return SecretKey(
             name=name,
             epoch=epoch,
+            revocation_digest=revocation_digest,
             key={"public_key": key.public_bytes_raw()},
             controller_key=_derive_key(seed, _CONTROLLER_KEY).public_key().public_bytes_raw(),
             generation=sum(excluded.values()),

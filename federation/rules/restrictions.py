@@ -224,6 +224,16 @@ class StreamRestrictions:
         """Returns how often a controller was revoked. Several revocations of one key generation count once."""
         return len({revocation.incarnation for revocation in self._revocations.get(controller, ())})
 
+    def list_revoked_generations(self) -> list[tuple[str, str]]:
+        """Returns the domain and the last incarnation of each revoked key generation, sorted."""
+        return sorted(
+            {
+                (revocation.domain, revocation.incarnation)
+                for revocations in self._revocations.values()
+                for revocation in revocations
+            }
+        )
+
     def decisions(self, stream: StreamId) -> list[RangeDecision]:
         """Returns the decisions for a stream. Discards are listed first because they take precedence."""
         stream_decisions = self._decisions.get(stream)

@@ -96,8 +96,8 @@ class AuditGapFinder:
             or stream_state.has_skipped(sequence)
         ):
             return  # The write never took effect.
-        if event.HasField("policy_revision"):
-            return  # The same write is listed under its policy.
+        if event.HasField("policy_revision") or event.HasField("secrets_added"):
+            return  # The same write is listed under its resource.
         writes = self._unmatched_writes[stream.origin.controller, event.audit_stamp]
         writes[stream.domain, event.subject] = _AuditedWrite(
             hlc_to_ms(

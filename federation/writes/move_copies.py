@@ -26,6 +26,7 @@ from federation.events.aspects import (
     RELEASE_CLAIM,
     REVOCATION,
     ROLLOUT_MARKS,
+    SECRETS_ADDED,
     SITE_CLEARANCE,
 )
 from federation.events.causality import join
@@ -79,6 +80,7 @@ COPIED_ASPECTS: Final = frozenset(
         POLICY_HISTORY,
         POLICY_REVISION,
         ROLLOUT_MARKS,
+        SECRETS_ADDED,
         SITE_CLEARANCE,
     }
 )
@@ -86,7 +88,7 @@ COPIED_ASPECTS: Final = frozenset(
 #: The subject collections that contain the copied aspects.
 COPIED_KINDS: Final = sorted(
     {aspect.options.write.collection or "domains" for aspect in _DECLARATIONS}
-    | {"releases", "revisions", "revocations", "enrollments"}
+    | {"releases", "revisions", "revocations", "enrollments", "secrets"}
 )
 
 

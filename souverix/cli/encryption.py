@@ -13,6 +13,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PublicKey
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from souverix.cli.documents import Encrypt
+from souverix.cli.placement_warnings import warn_about_child_controllers
 from souverix.cli.session import Session
 from souverix.client.errors import BadInput, ClientError
 from souverix.trust.agent_proofs import encryption_key_message
@@ -49,6 +50,7 @@ def build_domain_encryptor(session: Session, domain: str, key_holder: str | None
         published_key = _wait_for_domain_key(session, domain)
         verification = _verify_domain_key(session, published_key, domain, key_holder)
         session.output.note(f"encrypting secrets with key {published_key.name}, {verification}")
+        warn_about_child_controllers(session, domain, "secrets")
         return X25519PublicKey.from_public_bytes(published_key.key.public_key), published_key.name
 
     def encrypt(text: str, field_path: tuple[str, ...]) -> str:

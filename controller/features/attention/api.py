@@ -125,9 +125,10 @@ class AttentionService(ServicePart):
         # A forwarded request includes the item as seen by the forwarding controller, because the item may concern a
         # link that this controller cannot observe.
         is_forwarded = caller.via and request.HasField("seen")
+        forwarded_item = _parse_forwarded_item(request) if is_forwarded else None
         item = (
-            _parse_forwarded_item(request)
-            if is_forwarded
+            forwarded_item
+            if forwarded_item is not None and not forwarded_item.kind.reports_theft
             else await self._get_visible_item(request.name, caller)
         )
         request.seen.CopyFrom(self._to_message(item))

@@ -7,6 +7,11 @@ from dataclasses import KW_ONLY, dataclass
 from typing import NamedTuple
 
 from controller.fleet.attention.rules import KIND_NAMES, Severity
+from controller.fleet.secret_keys import is_writer_revoked
+from controller.fleet.state_view import StateView, committed_state
+from federation.events.aspects import ATTENTION_MARK
+from federation.events.codec import Write
+from federation.events.identifiers import Key
 from souverix.v1 import attention_pb2
 
 #: Length of an item ID, in hexadecimal digits. 64 bits are enough to avoid collisions.
@@ -41,6 +46,9 @@ class AttentionKind:
     is_timeout_based: bool = False
     #: Whether the problem starts at a deadline, which an air-gapped site may have met since its last bundle.
     starts_at_deadline: bool = False
+    #: Whether the kind reports a theft. A revoked controller's marks are ignored, and only an item that exists at the
+    #: writing controller can be marked, so the thief cannot acknowledge the item in advance.
+    reports_theft: bool = False
 
     @property
     def name(self) -> str:
@@ -92,6 +100,20 @@ class CheckResult(NamedTuple):
 
     conditions: tuple[Condition, ...] = ()
     requeue_at_ms: int | None = None
+
+
+def read_mark(
+    state_view: StateView, condition: Condition, id_: str
+) -> Write[attention_pb2.AttentionMark] | None:
+    """Returns the write that last acknowledged, snoozed or reopened the item `id_`, unless it is untrusted."""
+    mark = state_view.winner(Key(condition.domain, f"attention/{id_}", ATTENTION_MARK))
+    if (
+        mark
+        and condition.kind.reports_theft
+        and is_writer_revoked(committed_state(state_view), mark)
+    ):
+        return None
+    return mark
 
 
 def item_id(cause: Cause) -> str:

@@ -8,6 +8,7 @@ from operator import attrgetter
 from typing import Any, NamedTuple
 
 from controller.features.attention.catalogue import KINDS
+from controller.features.attention.conditions import read_mark
 from controller.features.attention.marks import MarkState, applies_to, get_mark_state
 from controller.features.attention.queue import AttentionQueue, QueueItem
 from controller.features.attention.scores import Score, compute_score
@@ -129,7 +130,7 @@ class ItemReader:
 
     def score(self, item: QueueItem, now_ms: int, state_view: StateView) -> ScoredItem:
         """Returns an attention item with its current score, state, and acknowledgement or snooze record."""
-        mark = state_view.winner(mark_key(item))
+        mark = read_mark(state_view, item, item.id)
         path: Sequence[str] = ()
         # Skip the path lookup in the common case that no domain weights are configured.
         if self._weights.domains:

@@ -9,8 +9,12 @@ from controller.auth.roles import Role
 from controller.features.secrets.reconciler import SecretKeyReconciler
 from controller.fleet import recovery
 from controller.fleet.commands.targets import delivering_controller
-from controller.fleet.declared_secrets import secrets_in_domain
-from controller.fleet.secret_keys import get_current_secret_key, get_key_holder_domain
+from controller.fleet.secret_history import SecretScan
+from controller.fleet.secret_keys import (
+    compute_revocation_digest,
+    get_current_secret_key,
+    get_key_holder_domain,
+)
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_id
 from controller.pki.domain_keys import DomainKeys
@@ -18,6 +22,7 @@ from controller.replica.replica import Replica
 from controller.rpc.paging import paginate
 from controller.rpc.scopes import DomainScope
 from controller.rpc.services import ServicePart
+from controller.scheduling.sliced_scan import iter_in_slices
 from federation.errors import DomainOutOfScope
 from souverix.trust.secret_values import parse_key_domain
 from souverix.v1 import secret_pb2
@@ -57,6 +62,8 @@ class SecretService(ServicePart):
         if controller and recovery.recovering_since_ms(state, holder) is not None:
             raise recovery.recovery_mode_error(controller, "accept new domain secrets")
         key = get_current_secret_key(state, domain)
+        if key is not None and key.revocation_digest != compute_revocation_digest(state, domain):
+            key = None  # Its controller has not learned of a revocation yet.
         if key is None:
             self._replica.require_leader()
             self._reconciler.request_keys()
@@ -66,11 +73,18 @@ class SecretService(ServicePart):
         self, request: secret_pb2.ListSecretsRequest, caller: Caller
     ) -> secret_pb2.ListSecretsResponse:
         """Returns a page of secrets."""
-        secrets = {
-            f"{secret.resource} {secret.field} {secret.id}": secret
+        scan = SecretScan(self._state)
+        batches = (
+            batch
             for domain in DomainScope(self._replica, request).domains()
             if self._replica.authorizer.allows(Role.VIEWER, caller, domain)
-            for secret in secrets_in_domain(self._state, domain)
+            for batch in scan.iter_batches(domain)
+        )
+        secrets = {
+            f"{secret.resource} {secret.field} {secret.id}": secret
+            async for batch in iter_in_slices(batches)
+            for secret in batch
+            if (secret.exposed if request.exposed else request.readable_by or not secret.removed)
         }
         readable_domains = (
             self._find_domains_readable_by(request.readable_by) if request.readable_by else None
@@ -81,7 +95,11 @@ class SecretService(ServicePart):
         def build_entry(sort_key: str) -> secret_pb2.Secret | None:
             secret = secrets[sort_key]
             domain = parse_key_domain(secret.key)
-            if readable_domains is not None and domain not in readable_domains:
+            # A site that has moved keeps the keys of its former domain.
+            is_former = domain not in self._state.authority.records
+            if readable_domains is not None and not (
+                domain in readable_domains or (is_former and secret.domain in readable_domains)
+            ):
                 return None
             current_key = get_current_secret_key(self._state, domain)
             secret.key_replaced = current_key is None or current_key.name != secret.key

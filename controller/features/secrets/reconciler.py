@@ -11,6 +11,7 @@ from typing import Any
 
 from controller.fleet.recovery import must_resume
 from controller.fleet.secret_keys import (
+    find_unexposed_key_names,
     get_current_secret_key,
     get_key_names,
     published_key,
@@ -112,7 +113,10 @@ class SecretKeyReconciler(Reconciler[str]):
         previous_names = [
             name for name in get_key_names(self.state, domain) if name != new_key.name
         ]
+        unexposed_names = find_unexposed_key_names(self.state, domain) or set()
+        previous_names.sort(key=lambda name: name in unexposed_names)
         new_key.earlier_names.extend(previous_names[-MAX_EARLIER_KEYS:])
+        new_key.unexposed_name_count = len(unexposed_names.intersection(new_key.earlier_names))
         return partial(
             self._write, "secret_key.published", published_key(domain), new_key.name, new_key
         )

@@ -48,6 +48,7 @@ UNAUDITED_ASPECTS: Final = frozenset(
         aspects.POLICY_HISTORY,
         aspects.POLICY_REVISION,
         aspects.ROLLOUT_RUN,
+        aspects.SECRETS_ADDED,
         aspects.DELIVERY,
         aspects.LINK_STATE,
         aspects.TRUST_CHAIN,

@@ -5,9 +5,11 @@ from __future__ import annotations
 from google.protobuf.message import Message
 
 from controller.fleet import recovery
+from controller.fleet.secret_history import build_secrets_record
 from controller.rpc.rules.change import RecordChange
 from controller.rpc.template_checks import find_configurations
 from federation.errors import InvalidWrite
+from federation.events.aspects import SECRETS_ADDED
 from souverix.trust.documents import struct_to_document
 from souverix.trust.secret_values import (
     PREFIX,
@@ -62,6 +64,13 @@ def check_recovery_mode(change: RecordChange) -> None:
         recovery.require_not_recovering(
             proposal.state, proposal.identity, "accept new domain secrets"
         )
+
+
+def record_secrets(change: RecordChange) -> None:
+    """Records the domain secrets that a change adds, so that they can be listed after they have been removed."""
+    if entry := build_secrets_record(change.key, change.old, change.new):
+        subject, record = entry
+        change.context.write(change.key.domain, subject, SECRETS_ADDED, record)
 
 
 def _collect_secrets(spec: Message | None) -> set[tuple[SecretPath, str]]:

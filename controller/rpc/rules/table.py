@@ -87,6 +87,7 @@ CHECKS: Final[dict[Aspect, tuple[AdmissionCheck, ...]]] = {
         secret_checks.check_domains,
         secret_checks.check_not_redacted,
         secret_checks.check_recovery_mode,
+        secret_checks.record_secrets,
         severity_checks.check_versions,
     ),
     PLACEMENT: (
@@ -104,6 +105,7 @@ CHECKS: Final[dict[Aspect, tuple[AdmissionCheck, ...]]] = {
         freeze_checks.check_command,
         secret_checks.check_not_redacted,
         secret_checks.check_recovery_mode,
+        secret_checks.record_secrets,
     ),
     RELATIONSHIP: (fact_checks.check_edge,),
     ARTIFACT: (
@@ -121,6 +123,7 @@ CHECKS: Final[dict[Aspect, tuple[AdmissionCheck, ...]]] = {
         secret_checks.check_domains,
         secret_checks.check_not_redacted,
         secret_checks.check_recovery_mode,
+        secret_checks.record_secrets,
         severity_checks.check_versions,
         revision_checks.check_pause,
         revision_checks.record_revision,
@@ -130,6 +133,7 @@ CHECKS: Final[dict[Aspect, tuple[AdmissionCheck, ...]]] = {
         secret_checks.check_domains,
         secret_checks.check_not_redacted,
         secret_checks.check_recovery_mode,
+        secret_checks.record_secrets,
     ),
     DOMAIN_SPEC: (fact_checks.check_domain_existence,),
     ROLE_BINDING: (fact_checks.check_binding, fact_checks.check_binding_after_restore),

@@ -21,6 +21,7 @@ from souverix.cli.commands.declarations import (
     read_declarations,
     serialize_resource,
 )
+from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.commands.fleet.policies import POLICIES
 from souverix.cli.commands.fleet.policy_plan import format_plan
 from souverix.cli.commands.fleet_changes import (
@@ -39,6 +40,7 @@ from souverix.cli.errors import ManualChangeKept
 from souverix.cli.exit_codes import ExitCode
 from souverix.cli.output.json_yaml import write_yaml
 from souverix.cli.output.output import as_document, styled
+from souverix.cli.placement_warnings import warn_about_child_controllers
 from souverix.cli.results import scoped_id, warn_about_writes
 from souverix.cli.session import Session, Verb
 from souverix.client import audit_reason
@@ -144,6 +146,11 @@ def apply(session: Session, paths: Sequence[Path], prune: bool, take_over: bool,
         session, owner, declarations, prune=prune, take_over=take_over
     )
     _show_changes(session, declarations, changes)
+    new_nodes = (
+        change.after for change in changes if change.kind is NODES and change.before is None
+    )
+    for domain in sorted({node.domain for node in new_nodes if node.domain}):
+        warn_about_child_controllers(session, domain, "nodes")
     if changes:
         _confirm_changes(session, changes, yes=yes)
     reason = click.get_current_context().meta.get(options.REASON) or ""

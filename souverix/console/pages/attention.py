@@ -70,6 +70,7 @@ NEXT_STEPS = {
     "artifact held back": NextStepLink("View artifacts", "artifacts"),
     "artifact content missing": NextStepLink("View artifacts", "artifacts"),
     "secret key lost": _POLICIES,
+    "secrets exposed": _POLICIES,
     "vulnerability": NextStepLink("View vulnerabilities", "vulnerabilities"),
     "revoked caller": NextStepLink("View revocations", "revocations"),
     "log rolled back": NextStepLink("View conflicts", "conflicts"),

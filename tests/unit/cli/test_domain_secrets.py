@@ -120,7 +120,10 @@ def test_upstream_controller_cannot_substitute_its_own_key(
             endorse_key(key.key.public_key, build_domain_key_message(key), files.read())
         )
         reply = SimpleNamespace(
-            key=key, HasField=bool, domain=SimpleNamespace(path=["global", "region-a", ZONE])
+            key=key,
+            domains=[],
+            HasField=bool,
+            domain=SimpleNamespace(path=["global", "region-a", ZONE]),
         )
         session: Any = SimpleNamespace(
             connection=SimpleNamespace(

@@ -11,7 +11,7 @@ from souverix.cli import listing, options, verbs
 from souverix.cli.bundles import parse_public_key
 from souverix.cli.commands.federation.authority import autonomy_and_sync_options
 from souverix.cli.commands.federation.peers import group
-from souverix.cli.commands.federation.secrets import warn_about_exposed_secrets
+from souverix.cli.commands.federation.secrets import warn_about_exposed_disk
 from souverix.cli.listing import send_list
 from souverix.cli.output.times import time_ago
 from souverix.cli.requests import send
@@ -131,7 +131,7 @@ def revoke_controller(session: Session, controller: str, **option_values: Any) -
     souverixctl federation revoke-controller edge-zone-a1-control --reason "host taken over" --void-since 6h
     """
     request = signing_key_pb2.RevokeControllerRequest(controller=controller)
-    warn_about_exposed_secrets(session, controller)
+    warn_about_exposed_disk(session, controller)
     reply = send(session, request, option_values)
     streams, events = reply.stream_count, reply.voided_event_count
     outcome = f"{controller}: {format_count(streams, 'stream')} revoked, {format_count(events, 'event')} invalidated"

@@ -16,6 +16,7 @@ from souverix.cli.component_options import (
 )
 from souverix.cli.documents import read_resource
 from souverix.cli.encryption import build_node_encryptor
+from souverix.cli.placement_warnings import warn_about_child_controllers
 from souverix.cli.requests import (
     apply_options,
     retry_on_etag_mismatch,
@@ -53,6 +54,7 @@ def create_node(session: Session, file: str | None, **option_values: Any) -> Non
     apply_options(request.spec, option_values)
     reply = send(session, request, option_values)
     present_write(session, reply, f"node {reply.node.id} created in {reply.node.domain}")
+    warn_about_child_controllers(session, reply.node.domain, "nodes")
 
 
 @verbs.set_.command("placement")
@@ -70,6 +72,7 @@ def move_node(session: Session, **option_values: Any) -> None:
     """
     reply = send(session, node_pb2.MoveNodeRequest(), option_values)
     present_write(session, reply, f"node {reply.node.id} moved to {reply.node.domain}")
+    warn_about_child_controllers(session, reply.node.domain, "nodes")
 
 
 @verbs.set_.command("desired-state")

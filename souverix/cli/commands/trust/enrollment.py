@@ -16,6 +16,7 @@ from souverix.cli.commands.trust.ca_files import require_files_absent
 from souverix.cli.options import to_kebab_case
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.output.times import time_in
+from souverix.cli.placement_warnings import warn_about_child_controllers
 from souverix.cli.requests import apply_options, send
 from souverix.cli.resources import Resource
 from souverix.cli.results import present_write, scoped_id
@@ -212,6 +213,8 @@ def create_token(session: Session, out: Path | None, relay: bool, **option_value
         session.output.note(
             "this token cannot be shown again; keep it secret, because anyone who has it can join"
         )
+    if not name:
+        warn_about_child_controllers(session, reply.token.domain, "nodes")
 
 
 TOKENS.add_get("Token secrets are not stored, so they cannot be shown.")

@@ -1,0 +1,217 @@
+"""A revocation reports what the stolen disk exposed, until the secrets are changed."""
+
+from __future__ import annotations
+
+from unittest import mock
+
+import pytest
+
+from controller.features.attention.conditions import item_id
+from controller.features.attention.feed import SLOW_PROBE_INTERVAL_S
+from controller.pki.signing import Ed25519Signer
+from federation.events.aspects import ATTENTION_MARK
+from souverix.v1 import attention_pb2, authority_pb2, domain_pb2
+from tests.fleet import theft
+from tests.fleet.fleet import Controller, Fleet
+
+
+@pytest.fixture
+def zone(fleet: Fleet) -> Controller:
+    return fleet.add_controller("zone")
+
+
+def write_secret(at: Controller, verb: str, policy: str) -> str:
+    return at.ctl(f"{verb} policy {policy} --yes --secret app:password=-", stdin="hunter2").err
+
+
+def list_items(fleet: Fleet) -> list[attention_pb2.AttentionItem]:
+    fleet.advance(seconds=SLOW_PROBE_INTERVAL_S + 2)
+    return sorted(fleet.root.attention("SECRETS_EXPOSED"), key=lambda item: item.domain)
+
+
+def list_exposed(at: Controller, user: str = "") -> set[str]:
+    secrets = at.ctl("get secrets --exposed -o json", user=user).json.get("secrets", [])
+    return {secret["resource"].rpartition("/")[2] for secret in secrets}
+
+
+def test_a_revocation_lists_removed_secrets_until_they_are_acknowledged(fleet: Fleet) -> None:
+    root = fleet.root
+    write_secret(root, "create", "global/billing")
+    ciphertext = theft.read_ciphertext(root, "global/billing")
+    write_secret(root, "set", "global/billing")
+    root.ctl("delete policy global/billing --yes")
+    root.ctl("create node till")
+    root.ctl("set desired-state till --config", f"app:password={ciphertext}")
+    zone = fleet.add_controller("zone")
+    fleet.advance(seconds=10)
+    assert theft.decrypt(zone, ciphertext) == "hunter2"
+    assert not list_exposed(root)
+
+    report = root.ctl("federation revoke-controller zone-control --reason stolen").err
+
+    assert "policies/billing (2 removed values)" in report
+    assert "nodes/till\n" in report
+    assert "user names and roles" in report
+    in_use, removed = list_items(fleet)
+    assert "till" in in_use.cause
+    assert "billing" in removed.cause
+
+    root.ctl(f"set attention {removed.id} --state acknowledged --reason disabled")
+    root.ctl("set desired-state till --config app:password=none")
+    [removed] = list_items(fleet)
+    assert "and 1 more" in removed.cause
+
+    root.ctl(f"set attention {removed.id} --state acknowledged --reason disabled")
+    assert not list_items(fleet)
+    assert not root.attention("SECRETS_EXPOSED", states=["ATTENTION_STATE_ACKNOWLEDGED"])
+
+
+def test_items_stay_until_the_secrets_are_changed(fleet: Fleet, zone: Controller) -> None:
+    root, sibling = fleet.root, fleet.add_controller("sibling")
+    viewer = fleet.add_user("vera", "viewer", "zone")
+    for policy in ("global/base", "zone/local", "sibling/other"):
+        write_secret(root, "create", policy)
+    ciphertext = theft.read_ciphertext(root, "global/base")
+    theft.revoke(fleet, zone)
+    write_secret(root, "create", "global/later")
+    theft.rebuild(fleet, zone)
+    root.stop()
+    root.start()
+
+    assert [item.domain for item in list_items(fleet)] == ["global", "zone"]
+    assert list_exposed(root) == {"base", "local"}
+    assert list_exposed(root, viewer) == {"local"}
+    assert [item.domain for item in zone.attention("SECRETS_EXPOSED")] == ["zone"]
+    assert not sibling.attention("SECRETS_EXPOSED")
+
+    write_secret(root, "set", "global/base")
+    write_secret(root, "set", "zone/local")
+    # A retirement replaces the root's key again, but exposes nothing.
+    root.ctl("federation retire sibling --reason closed --force --yes")
+    assert not list_items(fleet)
+
+    root.ctl("set policy global/base --yes --config", f"app:password={ciphertext}")
+    assert list_exposed(root) == {"base"}
+
+    theft.revoke(fleet, zone)
+    assert list_exposed(root) == {"base", "later", "local"}
+
+
+def test_a_stolen_region_exposes_its_zones_secrets(fleet: Fleet) -> None:
+    root, region = fleet.root, fleet.add_controller("region", level="regional")
+    zone = fleet.add_controller("zone", region)
+    write_secret(root, "create", "zone/local")
+    theft.revoke(fleet, region)
+    theft.rebuild(fleet, region)
+    assert [item.domain for item in list_items(fleet)] == ["zone"]
+
+    write_secret(zone, "set", "zone/local")
+
+    assert not list_items(fleet)
+
+
+def test_a_restore_keeps_the_exposure_of_an_air_gapped_site(fleet: Fleet) -> None:
+    root, site = fleet.root, fleet.add_air_gapped_controller("site")
+    for policy in ("global/changed", "global/unchanged"):
+        write_secret(root, "create", policy)
+    theft.revoke(fleet, site)
+    write_secret(root, "set", "global/changed")
+
+    root.restore(root.back_up())
+    root.confirm_membership()
+
+    assert len(list_items(fleet)) == 1
+    assert list_exposed(root) == {"unchanged"}
+
+
+def test_a_thief_cannot_acknowledge_the_item_in_advance(fleet: Fleet, zone: Controller) -> None:
+    write_secret(zone, "create", "zone/local")
+    zone.ctl("delete policy zone/local --yes")
+    mark = attention_pb2.AttentionMark(state="ATTENTION_STATE_ACKNOWLEDGED")
+    # The thief can predict the item's ID.
+    with (
+        mock.patch("controller.features.attention.probes.secrets.item_id", return_value="0" * 16),
+        mock.patch(
+            "controller.features.attention.queue.item_id",
+            lambda cause: "0" * 16 if cause.kind.name == "secrets-exposed" else item_id(cause),
+        ),
+    ):
+        subject = f"attention/{'0' * 16}"
+        theft.commit(
+            fleet,
+            zone,
+            lambda draft: draft.write(
+                "zone", subject, ATTENTION_MARK, mark, principal="user:alice"
+            ),
+        )
+        theft.revoke(fleet, zone)
+
+        assert [item.name for item in list_items(fleet)] == [subject]
+
+
+def test_a_retired_zones_secrets_are_reported_in_its_parent(fleet: Fleet, zone: Controller) -> None:
+    write_secret(fleet.root, "create", "zone/local")
+    theft.revoke(fleet, zone)
+
+    fleet.root.ctl("federation retire zone --reason stolen --force --yes")
+
+    [item] = list_items(fleet)
+    assert item.domain == "global"
+    assert (
+        "domains/zone/policies/local"
+        in fleet.root.ctl(item.next_step.removeprefix("souverixctl ")).out
+    )
+
+
+def test_only_a_domain_with_child_controllers_causes_a_warning(
+    fleet: Fleet, zone: Controller
+) -> None:
+    root = fleet.root
+    for domain, has_children in ((zone.name, False), ("global", True)):
+        file = fleet.directory / "node.yaml"
+        file.write_text(f"node: {{name: of-{domain}, domain: {domain}}}")
+        for notes in (
+            root.ctl("apply --yes -f", file).err,
+            write_secret(root, "create", f"{domain}/base"),
+            root.ctl(f"create node in-{domain} --domain {domain}").err,
+            root.ctl(f"create token {domain}").err,
+        ):
+            assert ("use a leaf domain" in notes) == has_children
+    assert "use a leaf domain" in root.ctl("set placement in-zone --domain global").err
+
+
+def test_new_domains_inherit_their_parents_autonomy(fleet: Fleet) -> None:
+    region = fleet.add_controller("region", level="regional")
+    fleet.root.ctl("set authority region --autonomy isolated")
+    fleet.advance(seconds=2)
+
+    fleet.add_controller("joined", region)
+    region.ctl("create domain created --parent region --kind edge-zone")
+    public_key = Ed25519Signer.generate().public_key
+    region.api.RegisterChild(
+        domain_pb2.RegisterChildRequest(
+            domain_id="registered", spec={"parent": "region"}, public_key=public_key
+        )
+    )
+
+    for name in ("joined", "created", "registered"):
+        domain = region.api.GetDomain(domain_pb2.GetDomainRequest(name=f"domains/{name}")).domain
+        assert domain.authority.record.autonomy == authority_pb2.Autonomy(can_operate_isolated=True)
+
+
+def test_a_node_that_never_reaches_the_rebuilt_zone_is_not_live(
+    fleet: Fleet, zone: Controller
+) -> None:
+    node = fleet.add_node("edge", zone)
+    fleet.advance(seconds=10)
+    assert "LIVE" in fleet.root.ctl("get nodes").out
+    fleet.partition(zone)
+    node.stop()
+    zone.stop()
+    fleet.heal(zone)
+
+    theft.rebuild(fleet, zone)
+    fleet.advance(seconds=120)
+
+    for controller in (fleet.root, zone):
+        assert "LIVE" not in controller.ctl("get nodes").out
