@@ -75,6 +75,7 @@ def genesis_of(
             term=1,
             since=[1],
             controller=controller,
+            autonomy=full_autonomy(),
         ),
         key=facts_pb2.KeyGrant(
             controller=controller,
