@@ -9,15 +9,6 @@ import time
 from collections.abc import Awaitable
 from pathlib import Path
 
-from souverix.pkcs11.keys import (
-    as_signing_key,
-    open_key,
-    read_key_argument,
-)
-from souverix.pkcs11.options import ask_pin
-from souverix.pkcs11.uri import is_uri
-from souverix.trust.errors import TrustError
-
 if "GRPC_VERBOSITY" not in os.environ:
     os.environ["GRPC_VERBOSITY"] = (
         "NONE"  # Read once, when grpc is imported. gRPC's own log lines are not JSON.
@@ -39,7 +30,6 @@ from controller.eventlog.errors import LogError, LogUnavailable
 from controller.pki.credentials import read_credentials
 from controller.pki.signing import Ed25519Signer
 from controller.readmodel.store.connections import StoreError, StoreInUse
-from controller.replica.genesis import create_genesis
 from controller.rpc.health import LIVENESS, is_serving
 from controller.rpc.health_listener import LIVE_PATH, READY_PATH, passes_check
 from controller.telemetry import gc_tuning, logs
@@ -220,42 +210,16 @@ def keygen(out: Path) -> None:
     click.echo(signer.public_key.hex())
 
 
-@main.command()
-@click.option(
-    "--root-key",
-    metavar="PATH",
-    required=True,
-    help="PEM file or PKCS#11 URI of the federation's root key.",
-)
-@click.option(
-    "--key",
-    type=click.Path(path_type=Path),
-    required=True,
-    help="PEM file containing the root controller's signing key.",
-)
-@click.option("--controller", required=True, help="ID of the root controller.")
-@click.option("--domain", default="global", show_default=True, help="ID of the root domain.")
-@click.option("--out", type=click.Path(path_type=Path), required=True, help="File to write.")
-def genesis(root_key: str, key: Path, controller: str, domain: str, out: Path) -> None:
-    """Sign a new federation's genesis record and print the value for trust.root_public_key."""
-    try:
-        if is_uri(key_data := read_key_argument(root_key)):
-            root = Ed25519Signer(as_signing_key(open_key(key_data, ask_pin)))
-        else:
-            root = Ed25519Signer.load(Path(root_key))
-        signed_genesis = create_genesis(root, Ed25519Signer.load(key), controller, domain)
-        with out.open("xb") as file:
-            file.write(signed_genesis.SerializeToString())
-    except (OSError, TrustError) as error:
-        raise click.ClickException(f"{error}; nothing was changed") from error
-    click.echo(root.public_key.hex())
-
-
 for deferred in (
     DeferredCommand(
         "dev",
         "controller.install.dev:dev_command",
         short_help="Run a temporary controller and node to try out Souverix.",
+    ),
+    DeferredCommand(
+        "genesis",
+        "controller.install.genesis:genesis_command",
+        short_help="Grant the root controller's signing key with the offline root key.",
     ),
     DeferredCommand(
         "init",

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Mapping, Sequence
+from functools import partial
 from typing import Any, TypeVar
 
 from controller.pki.signing import Ed25519Signer
+from controller.replica.genesis import create_later_genesis
 from federation.events.aspects import (
     DOMAIN_SPEC,
     GENESIS,
@@ -24,12 +26,19 @@ from federation.rules.root_succession import genesis_message, sign_succession
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from federation.writes.domains import DomainDeclaration, declare_domain, full_autonomy
+from federation.writes.key_change import (
+    find_key_to_retire,
+    write_key_retirement,
+    write_planned_genesis,
+)
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
 from federation.writes.repair import reappend
+from federation.writes.root_replacement import get_genesis_key
 from federation.writes.stream_revocation import (
     Position,
     build_key_grant,
+    build_planned_grant,
     build_revocation,
     last_valid_position,
     require_downstream_domain,
@@ -86,6 +95,16 @@ def genesis_of(
     )
     genesis.signature = root_signer.sign(genesis_message(genesis))
     return genesis
+
+
+def sign_planned_genesis(
+    root_signer: Ed25519Signer, state: FederationState, public_key: bytes
+) -> facts_pb2.Genesis:
+    """Returns the genesis that grants the root controller's next key."""
+    previous = [write.body() for write in state.siblings(get_genesis_key(ROOT))]
+    return create_later_genesis(
+        root_signer, public_key, previous, START_MS, revokes_former_keys=False
+    )
 
 
 class MemoryController:
@@ -216,13 +235,35 @@ class MemoryController:
             )
         )
 
-    def rotate_key(self) -> None:
-        """Changes the signing key."""
-        fresh = Ed25519Signer.generate()
+    def grant_next_key(self, owner: MemoryController, key: Ed25519Signer) -> None:
+        """Grants a key for a planned change. The root controller grants its own key with the root key."""
+        name, domain = owner.name, owner.identity.domain
+        if owner is self:
+            genesis = sign_planned_genesis(self.root_signer, self.state, key.public_key)
+            self.submit(lambda p: write_planned_genesis(p, genesis, "user:test"))
+            return
+        grant = self.submit(lambda p: build_planned_grant(p, name, domain, key.public_key))
         self.submit(
-            lambda p: p.rotate_signing_key(fresh.public_key, principal=f"controller:{self.name}")
+            lambda p: p.write(
+                domain, f"controllers/{name}", KEY_GRANT, grant, principal="user:test"
+            )
         )
-        self.signer = fresh
+
+    def change_key(self, parent: MemoryController | None = None) -> None:
+        """Performs a planned key change. Only the root controller needs no `parent`."""
+        key = Ed25519Signer.generate()
+        (parent or self).grant_next_key(self, key)
+        if parent is not None:
+            self.receive_from(parent)
+        self.signer = key
+        self.retire_keys()
+
+    def retire_keys(self) -> None:
+        """Records the final positions of the keys that the current key replaces."""
+        while key_id := find_key_to_retire(
+            self.state, self.identity, self.signer.key_id, may_lack_events=False
+        ):
+            self.submit(partial(write_key_retirement, old_key_id=key_id))
 
     def expel(
         self, controller: str, positions: Mapping[StreamId, Position] | None = None

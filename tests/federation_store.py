@@ -126,7 +126,11 @@ def contents(state: FederationState) -> dict[str, object]:
         "tenure": state.term_start_timestamps,
         "highest terms": state.authority.highest_terms,
         "keys": sorted(g.SerializeToString() for g in state.keys.grants()),
-        "successions": sorted(s.SerializeToString() for s in state.keys.successions()),
+        "retired_keys": sorted(
+            grant.key_id
+            for grant in state.keys.grants()
+            if state.keys.is_retired(grant.controller, grant.domain, grant.key_id)
+        ),
         "roots": [s.SerializeToString() for s in state.keys.roots.successions],
         "genesis": state.keys.roots.genesis_hash,
         "knows": state.validity.discovered,

@@ -25,7 +25,7 @@ from cryptography import x509
 from controller.auth.active_calls import ActiveCalls, ClientRejected
 from controller.auth.former_domains import FormerDomains
 from controller.auth.identities import ClientIdentity, TokenIdentity, VerifiedIdentity
-from controller.auth.key_proofs import extract_proofs, has_valid_key_proof
+from controller.auth.key_proofs import extract_proof, has_valid_key_proof
 from controller.config.moves import PastMove
 from controller.fleet.revocation.targets import CertificateRef, iter_certificate_refs
 from controller.fleet.state_view import StateView
@@ -167,7 +167,7 @@ class CertificateAuthenticator:
             )
         client = self._verify_cached(peer_certificates[0])
         if client.identity.kind is Kind.CONTROLLER:
-            client = replace(client, key_proofs=extract_proofs(context.invocation_metadata() or ()))
+            client = replace(client, key_proof=extract_proof(context.invocation_metadata() or ()))
         return self._run_checks(client)
 
     def authenticate_pem(self, leaf_pem: bytes) -> ClientIdentity:
@@ -220,8 +220,8 @@ class CertificateAuthenticator:
         ca_chain = self._ca_chains.get(_issuer_key(client))
         if ca_chain is not None and client.leaf not in self._identity_cache:
             chain = (client.issued_chain[0], *ca_chain)
-            self._cache(replace(client, issued_chain=chain, key_proofs=()))
-        self._check(replace(self._verify_cached(client.leaf), key_proofs=client.key_proofs))
+            self._cache(replace(client, issued_chain=chain, key_proof=b""))
+        self._check(replace(self._verify_cached(client.leaf), key_proof=client.key_proof))
 
     def _check(self, client: ClientIdentity) -> None:
         """Raises `ClientRejected` if the client's domain is retired, its CA is compromised, or a registered

@@ -28,8 +28,8 @@ class ClientIdentity:
     lineage: Lineage | None = None
     #: SHA-256 of the key that signed the certificate.
     issuer_key: bytes = b""
-    #: Unverified signing key proofs from a controller's request metadata (`controller.auth.key_proofs`).
-    key_proofs: tuple[bytes, ...] = field(default=(), repr=False)
+    #: The unverified signing key proof from a controller's request metadata (`controller.auth.key_proofs`).
+    key_proof: bytes = field(default=b"", repr=False)
     #: Always empty, because only tokens carry groups.
     groups: ClassVar[tuple[str, ...]] = ()
 

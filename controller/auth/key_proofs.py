@@ -6,7 +6,7 @@ of the certificate's key, so an attacker cannot replay the proof with a differen
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Any
 
 from controller.auth.identities import ClientIdentity
@@ -18,25 +18,19 @@ from federation.state.state import FederationState
 #: The metadata key for a proof. The value is the signature followed by the key ID.
 METADATA_KEY = "souverix-key-proof-bin"
 
-#: Maximum number of proofs per RPC. Older keys sign too, because the parent may have missed recent key rotations.
-MAX_PROOFS = 8
-
 _LABEL = b"souverix child certificate 1\0"
 _SIGNATURE_BYTES = 64
 
 
-def create_proofs(signers: Sequence[Signer], fingerprint: str) -> list[tuple[str, bytes]]:
-    """Signs a certificate fingerprint and returns the proofs as gRPC metadata. `signers` is ordered oldest first."""
-    message = _LABEL + bytes.fromhex(fingerprint)
-    latest_signers = list({signer.key_id: signer for signer in signers}.values())[-MAX_PROOFS:]
-    return [
-        (METADATA_KEY, signer.sign(message) + signer.key_id.encode()) for signer in latest_signers
-    ]
+def create_proof(signer: Signer, fingerprint: str) -> list[tuple[str, bytes]]:
+    """Signs a certificate fingerprint and returns the proof as gRPC metadata."""
+    signature = signer.sign(_LABEL + bytes.fromhex(fingerprint))
+    return [(METADATA_KEY, signature + signer.key_id.encode())]
 
 
-def extract_proofs(metadata: Iterable[tuple[str, Any]]) -> tuple[bytes, ...]:
-    """Returns the proofs in the request metadata, without verifying them."""
-    return tuple(value for key, value in metadata if key == METADATA_KEY)[:MAX_PROOFS]
+def extract_proof(metadata: Iterable[tuple[str, Any]]) -> bytes:
+    """Returns the unverified proof in the request metadata, or b"" if there is none."""
+    return next((value for key, value in metadata if key == METADATA_KEY), b"")
 
 
 def has_valid_key_proof(state: FederationState, client: ClientIdentity) -> bool:
@@ -45,13 +39,11 @@ def has_valid_key_proof(state: FederationState, client: ClientIdentity) -> bool:
     # A key that is valid for the highest incarnation has been neither replaced nor revoked.
     stream = StreamId(client.domain, Origin(controller, LAST_INCARNATION), Lane.CONTROL)
     message = _LABEL + bytes.fromhex(client.fingerprint)
-    for proof in client.key_proofs:
-        signature, key_id = proof[:_SIGNATURE_BYTES], proof[_SIGNATURE_BYTES:].decode("latin-1")
-        public_key = keys.public_key(controller, key_id)
-        if (
-            public_key is not None
-            and not keys.check_entitlement(stream, client.domain, 1, 1, key_id, state.authority)
-            and keys.verifier.verify(public_key, message, signature)
-        ):
-            return True
-    return False
+    proof = client.key_proof
+    signature, key_id = proof[:_SIGNATURE_BYTES], proof[_SIGNATURE_BYTES:].decode("latin-1")
+    public_key = keys.public_key(controller, key_id)
+    return (
+        public_key is not None
+        and not keys.check_entitlement(stream, client.domain, 1, key_id, state.authority)
+        and keys.verifier.verify(public_key, message, signature)
+    )

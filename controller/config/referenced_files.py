@@ -29,7 +29,7 @@ class ReferencedFile(NamedTuple):
     @property
     def is_optional(self) -> bool:
         """Whether the file may legitimately be missing."""
-        return self.setting.startswith("keys.") or self.setting.endswith(".next")
+        return self.setting.startswith("keys.")
 
 
 def list_referenced_files(config: ControllerConfig) -> Iterator[ReferencedFile]:
@@ -42,7 +42,6 @@ def list_referenced_files(config: ControllerConfig) -> Iterator[ReferencedFile]:
         ("keys.roots", key_dir / ROOTS_FILE, False),
         (MOVES_SETTING, config.controller.data_dir / MOVES_FILE, False),
         ("trust.signing_key", trust.signing_key, True),
-        ("trust.signing_key.next", trust.signing_key and f"{trust.signing_key}.next", True),
         ("trust.genesis", trust.genesis, False),
         ("trust.certificate_authority", trust.certificate_authority, False),
         ("trust.bundle_key", trust.bundle_key, True),

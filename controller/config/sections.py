@@ -152,7 +152,7 @@ class TrustSection:
 
     #: The federation's root public key, in hexadecimal.
     root_public_key: PublicKey
-    #: PEM file containing the controller's initial Ed25519 signing key. Rotated keys are stored in data_dir/keys. If
+    #: PEM file containing the controller's initial Ed25519 signing key. Later keys are stored in data_dir/keys. If
     #: unset, the initial key is read from there too.
     signing_key: Path | None = None
     #: File containing the signed genesis record. Root controller only.

@@ -83,6 +83,16 @@ def is_recovering(state: FederationState, identity: Identity) -> bool:
     )
 
 
+def may_lack_own_events(state: FederationState, identity: Identity) -> bool:
+    """Returns whether this controller was restored, and has peers that may still return its lost events."""
+    has_parent = len(state.authority.get_path(identity.domain) or ()) > 1
+    if not has_parent:
+        return is_recovering(state, identity)
+    return log_rollback.has_unrecorded_restore(state, identity) or bool(
+        unfinished_recovery_record(state, identity.domain)
+    )
+
+
 def require_not_recovering(state: FederationState, identity: Identity, action: str) -> None:
     """Raises `InRecoveryMode` if this controller is in recovery mode. `action` is a verb phrase for the error
     message.

@@ -115,6 +115,7 @@ def init_command(
         offline_files = {
             "root-key.pem": to_pem(signing_key, passphrase),
             "backup-key.txt": backup_identity,
+            "last-genesis.bin": genesis.SerializeToString(),
         }
         if passphrase_file is None and not (root_key and root_ca_key):
             offline_files["passphrase"] = passphrase + b"\n"

@@ -6,8 +6,8 @@ The leader stores the encrypted keys in a record next to the log. The record is 
 synced to peers. It is written before any event relies on a new key, and every replica reads it before becoming the
 leader.
 
-For example, r1 generates key B, writes it to the record, commits the rotation from A to B, and crashes. r2 decrypts the
-record with A before taking over, and signs with B. Had r1 crashed before the commit, r2 would have continued with A.
+For example, r1 generates key B, writes it to the record, and crashes. r2 decrypts the record with the storage key
+before taking over. It signs with key A until the grant for B arrives.
 
 Each replica also copies the keys to its local key store, from which the leader recreates the record after the log is
 moved or restored. This design is specific to Souverix.
@@ -25,10 +25,12 @@ from controller.config.sections import ControllerSection
 from controller.eventlog.errors import LogError
 from controller.eventlog.port import Leadership, Log
 from controller.pki.key_envelope import seal, unseal
-from controller.pki.key_store import CA_ENTRY, SharedKeys, ca_to_pem
+from controller.pki.key_store import CA_ENTRY, NEXT_SIGNING_KEY, SharedKeys, ca_to_pem
+from controller.pki.signing import Ed25519Signer
 from controller.pki.signing_keys import SigningKeys
 from controller.scheduling.tasks import run_uninterrupted
 from federation.events.identifiers import Origin
+from federation.rules.keys import KEY_UNKNOWN
 from federation.state.state import FederationState
 from federation.writes.signing_blocked import blocked_reason, signing_blocked_error
 from souverix.trust.ca import IssuingCa
@@ -39,7 +41,7 @@ _log = logging.getLogger(__name__)
 #: The name of the log backend record that contains the encrypted keys.
 RECORD_NAME = "keys"
 
-#: Polling interval for the record and the operator's key files. A new key reaches all replicas within seconds.
+#: Polling interval for the record. A new key reaches all replicas within seconds.
 POLL_INTERVAL_S = 2.0
 
 
@@ -112,8 +114,6 @@ class KeySharing:
         """Polls for new keys until cancelled. Runs on standbys."""
         while True:
             await asyncio.sleep(POLL_INTERVAL_S)
-            with suppress(OSError, TrustError):  # The leader reports unusable files.
-                await asyncio.to_thread(self._signer.reload)
             with suppress(LogError):  # The log follower reports these errors.
                 await self.fetch()
 
@@ -126,11 +126,33 @@ class KeySharing:
         async with self._lock:
             if reason := self.signing_blocked:
                 raise signing_blocked_error(reason)
-            if self._record_version > self.store.shared.version:  # An earlier local write failed.
-                await self._import_record(await self._log.get_record(RECORD_NAME))
-            shared_keys = self.store.shared.with_changes(self._signer.current, changes)
-            await self._write_record(journal, shared_keys)
-            await self._store_locally(shared_keys)
+            await self._update(journal, changes)
+
+    def get_key_to_grant(self) -> Ed25519Signer | None:
+        """Returns the signing key that is waiting for a grant, or None. This is the current key if it has no grant."""
+        if self.signing_blocked == KEY_UNKNOWN:
+            return self._signer.current
+        key = self.store.shared.next_signing_key
+        is_granted = key is not None and self._state.keys.has_key(
+            self._state.controller, key.key_id
+        )
+        return None if is_granted else key
+
+    async def prepare_next_key(self, journal: LeaderJournal) -> Ed25519Signer:
+        """Returns the key to grant, first generating and sharing it if necessary. Raises `TrustError` or `LogError`."""
+        async with self._lock:
+            key = self.get_key_to_grant()
+            if key is None:
+                key = Ed25519Signer.generate()
+                await self._update(journal, {NEXT_SIGNING_KEY: key.pem})
+            return key
+
+    async def _update(self, journal: LeaderJournal, changes: Mapping[str, bytes | None]) -> None:
+        if self._record_version > self.store.shared.version:  # An earlier local write failed.
+            await self._import_record(await self._log.get_record(RECORD_NAME))
+        shared_keys = self.store.shared.with_changes(self._signer.current, changes)
+        await self._write_record(journal, shared_keys)
+        await self._store_locally(shared_keys)
 
     async def export(self, journal: LeaderJournal, ca: IssuingCa | None) -> bytes:
         """Returns the plaintext keys for `KeyStore.install` on a new replica. Raises the same errors as `share`.
@@ -139,12 +161,12 @@ class KeySharing:
         """
         if ca is not None and self.store.get(CA_ENTRY) is None:
             await self.share(journal, {CA_ENTRY: ca_to_pem(ca)})
-        elif not self.store.shared.has_signed_with(self._signer.current):
+        elif not self.store.shared.is_active(self._signer.current):
             await self.share(journal, {})
         return self.store.shared.encode()
 
     async def reconcile(self, journal: LeaderJournal) -> None:
-        """Adds the active signing key to the shared keys, and rewrites the record if it is missing or outdated.
+        """Stores the active signing key in the shared keys, and rewrites the record if it is missing or outdated.
 
         Raises the same errors as `share`.
         """
@@ -152,7 +174,7 @@ class KeySharing:
             await self.fetch()
         if not self.store.shared.version or self.signing_blocked:
             return
-        if not self.store.shared.has_signed_with(self._signer.current):
+        if not self.store.shared.is_active(self._signer.current):
             await self.share(journal, {})
         async with self._lock:
             if self._record_version < self.store.shared.version:

@@ -2,7 +2,7 @@
 
     identity.pem   this replica's TLS key and certificate chain
     roots.pem      the trusted root CAs
-    shared.json    the keys common to all replicas: signing keys, the domain's CA, and the seeds for secrets
+    shared.json    the keys common to all replicas: the signing and storage keys, the domain's CA, and secret seeds
 
 Files in the configuration only provide initial values, and are used until the controller stores a replacement here.
 `controller.pki.key_sharing` distributes `shared.json` to all replicas.
@@ -37,14 +37,8 @@ from souverix.trust.keys import to_pem as key_to_pem
 #: The entry that contains the domain's CA, in the format of `ca_to_pem`.
 CA_ENTRY = "authority"
 
-#: The entry that contains the signing key that is about to be activated.
+#: The entry that contains the signing key that is waiting for its grant.
 NEXT_SIGNING_KEY = "next-signing-key"
-
-#: The entry that contains the incarnation of the last signing key rotation.
-ROTATION_INCARNATION = "rotation-incarnation"
-
-#: Number of signing keys to retain. A replica that has missed this many rotations must rejoin.
-MAX_SIGNING_KEYS = 64
 
 #: Maximum size of the shared keys, which are stored as a single etcd value. A CA needs about 3 KiB.
 MAX_SHARED_BYTES = 512 * 1024
@@ -57,8 +51,8 @@ class SharedKeys:
     #: The higher version wins, and 0 means that no keys are stored. Versions are timestamps in milliseconds, so that a
     #: change made after a restore also supersedes changes that are missing from the backup.
     version: int = 0
-    #: The signing keys that have been active, oldest first. A restored log may require an older key.
-    signing_keys: tuple[Ed25519Signer, ...] = field(default=(), repr=False)
+    #: The active signing key, or None if no keys are stored.
+    signing_key: Ed25519Signer | None = field(default=None, repr=False)
     #: Other keys by name, as PEM or other text.
     entries: Mapping[str, bytes] = field(default_factory=dict, repr=False)
     #: The key for `controller.pki.storage_cipher`. Empty if no keys are stored.
@@ -71,7 +65,7 @@ class SharedKeys:
             document = json.loads(data)
             return cls(
                 int(document["version"]),
-                tuple(_parse_signer(pem.encode()) for pem in document["signing_keys"]),
+                _parse_signer(document["signing_key"].encode()),
                 {name: pem.encode() for name, pem in document["entries"].items()},
                 bytes.fromhex(document["storage_key"]),
             )
@@ -82,7 +76,7 @@ class SharedKeys:
         """Serializes the keys as plaintext JSON. Raises `KeyUnreadable` if they exceed `MAX_SHARED_BYTES`."""
         document = {
             "version": self.version,
-            "signing_keys": [key.pem.decode() for key in self.signing_keys],
+            "signing_key": self.signing_key and self.signing_key.pem.decode(),
             "entries": {name: pem.decode() for name, pem in self.entries.items()},
             "storage_key": self.storage_key.hex(),
         }
@@ -95,33 +89,24 @@ class SharedKeys:
 
     @property
     def next_signing_key(self) -> Ed25519Signer | None:
-        """The signing key that is about to be activated, or None. Raises `KeyUnreadable`."""
+        """The signing key that is waiting for its grant, or None. Raises `KeyUnreadable`."""
         pem = self.entries.get(NEXT_SIGNING_KEY)
         return None if pem is None else _parse_signer(pem)
 
-    @property
-    def rotation_incarnation(self) -> str:
-        """The incarnation in which the signing key was last rotated, or an empty string."""
-        return self.entries.get(ROTATION_INCARNATION, b"").decode()
-
-    def has_signed_with(self, key: Ed25519Signer) -> bool:
-        """Returns whether `key` is a current or former signing key."""
-        return any(signer.key_id == key.key_id for signer in self.signing_keys)
+    def is_active(self, key: Ed25519Signer) -> bool:
+        """Returns whether `key` is stored as the active signing key."""
+        return self.signing_key is not None and self.signing_key.key_id == key.key_id
 
     def with_changes(
         self, active_key: Ed25519Signer, changes: Mapping[str, bytes | None]
     ) -> SharedKeys:
-        """Returns the next version, with `active_key` included and `changes` applied. None removes an entry."""
-        keys, entries, next_key = self.signing_keys, dict(self.entries), self.next_signing_key
-        if not self.has_signed_with(active_key):
-            # A key that is not the planned successor was granted by the parent, as after a compromise. Drop the older
-            # keys, so that they cannot decrypt future envelopes.
-            is_successor = next_key is not None and next_key.key_id == active_key.key_id
-            keys = (*keys, active_key)[-MAX_SIGNING_KEYS:] if is_successor else (active_key,)
-            entries.pop(NEXT_SIGNING_KEY, None)
+        """Returns the next version, with `active_key` as its signing key. A change to None removes an entry."""
+        entries = dict(self.entries)
+        if entries.get(NEXT_SIGNING_KEY) == active_key.pem:
+            del entries[NEXT_SIGNING_KEY]
         return SharedKeys(
             max(self.version + 1, time.time_ns() // 1_000_000),
-            keys,
+            active_key,
             {name: pem for name, pem in {**entries, **changes}.items() if pem is not None},
             self.get_storage_key(active_key),
         )

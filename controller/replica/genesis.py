@@ -54,7 +54,7 @@ def create_later_genesis(
     *,
     revokes_former_keys: bool,
 ) -> facts_pb2.Genesis:
-    """Grants a new signing key to the root controller, in a new key generation.
+    """Grants a new signing key to the root controller. Only a replacement starts a new key generation.
 
     Args:
         root: The current root key.
@@ -64,7 +64,7 @@ def create_later_genesis(
         successions: The chain that leads to `root`, if the root key has been rotated.
         revokes_former_keys: True for a replacement, and False for a planned key change.
     """
-    latest = max(previous, key=lambda each: each.key.first_incarnation)
+    latest = max(previous, key=lambda each: (each.key.first_incarnation, len(each.previous_hashes)))
     last_generation = latest.key.first_incarnation or FIRST_INCARNATION
     genesis = facts_pb2.Genesis(
         domain=latest.domain,
@@ -74,7 +74,6 @@ def create_later_genesis(
             domain=latest.domain,
             key_id=compute_key_id(public_key),
             public_key=public_key,
-            first_incarnation=choose_generation(last_generation, wall_ms, public_key),
         ),
         previous_hashes=list(
             dict.fromkeys(digest for each in previous for digest in list_genesis_hashes(each))
@@ -82,5 +81,10 @@ def create_later_genesis(
         successions=successions,
         revokes_former_keys=revokes_former_keys,
     )
+    if revokes_former_keys:
+        genesis.key.first_incarnation = choose_generation(last_generation, wall_ms, public_key)
+    else:
+        genesis.key.first_incarnation = latest.key.first_incarnation
+        genesis.key.replaced_key_ids.extend([*latest.key.replaced_key_ids, latest.key.key_id])
     genesis.signature = root.sign(genesis_message(genesis))
     return genesis

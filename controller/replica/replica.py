@@ -56,7 +56,6 @@ from controller.replica.retrying_commits import (
     LeaderTask,
     are_reports_paused,
     reappend_all,
-    recommit_rotations,
     record_restore,
     run_with_retries,
 )
@@ -622,11 +621,6 @@ class Replica:
             )
             await asyncio.sleep(RETRY_S)
             return
-        if lost_keys := self.signer.find_lost_successors():
-            # The old keys must remain valid for every event that they signed before the rotation.
-            rotation_incarnation = self.signer.store.shared.rotation_incarnation
-            if self.incarnation <= rotation_incarnation:
-                self.incarnation = choose_incarnation_after(rotation_incarnation)
         self._lease = lease
         self.continuity.fencing_token = max(self.continuity.fencing_token, lease.leadership.token)
         journal = Journal(
@@ -646,8 +640,7 @@ class Replica:
         blocked_reason = self._blocked_reason = self.signing_blocked
         self._blocked_changed.clear()
         if not blocked_reason and not (
-            await recommit_rotations(journal, lost_keys)
-            and await reappend_all(self.state, self.log, journal)
+            await reappend_all(self.state, self.log, journal)
             and await record_restore(self.state, journal)
         ):
             await journal.close()

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import TypeVar
@@ -25,7 +25,6 @@ from controller.eventlog.port import Log
 from controller.fleet import log_rollback, recovery
 from controller.replica.journal import Journal
 from federation.errors import SigningKeyNotActive, WrongState
-from federation.events.chain import KeyPair
 from federation.rules.keys import KEY_UNKNOWN
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
@@ -133,18 +132,6 @@ async def run_with_retries(
 
 def _is_key_permanently_inactive(error: Exception) -> bool:
     return isinstance(error, SigningKeyNotActive) and error.metadata.get("why") != KEY_UNKNOWN
-
-
-async def recommit_rotations(journal: Journal, successors: Sequence[KeyPair]) -> bool:
-    """Recommits any key rotations that were lost in a restore. Returns False if the write fails."""
-    if successors:
-        try:
-            await journal.submit(lambda proposal: proposal.restate_successions(successors))
-        except (JournalError, LogError) as error:
-            _log.warning("failed to record the restore", extra={"error": str(error)})
-            await asyncio.sleep(RETRY_S)
-            return False
-    return True
 
 
 async def reappend_all(state: FederationState, log: Log, journal: Journal) -> bool:

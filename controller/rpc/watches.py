@@ -31,7 +31,7 @@ from controller.rpc.missed_writes import MissedWrites
 from controller.rpc.paging import decode_token, encode_token, query_digest
 from controller.rpc.watch_backlog import Backlog, Position
 from controller.scheduling.sliced_scan import iter_in_slices
-from federation.events.aspects import KEY_SUCCESSION
+from federation.events.aspects import KEY_RETIREMENT
 from federation.events.identifiers import Key
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED
 from federation.state.applied import AppliedCommit
@@ -298,7 +298,7 @@ class Watch(Generic[R]):
 def _summarize_invalidations(state: FederationState) -> bytes:
     """Summarizes the events that can remove or reveal items without writing to them. All replicas get the same result.
 
-    These are domain retirements, stream revocations, quarantine decisions and fork repairs. Signing key rotations are
+    These are domain retirements, stream revocations, quarantine decisions and fork repairs. Signing key changes are
     routine in a large fleet, so they count only through the streams whose events they have invalidated.
     """
     found = state.validity.discovered
@@ -306,7 +306,7 @@ def _summarize_invalidations(state: FederationState) -> bytes:
         state.authority.retirements,
         found.contradicted,
         found.truncations,
-        *(records for aspect, records in found.records.items() if aspect != KEY_SUCCESSION),
+        *(records for aspect, records in found.records.items() if aspect != KEY_RETIREMENT),
     )
     positions = sorted(
         state.streams[stream].applied

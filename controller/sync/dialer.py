@@ -13,7 +13,7 @@ from functools import partial
 
 import grpc
 
-from controller.auth.key_proofs import create_proofs
+from controller.auth.key_proofs import create_proof
 from controller.config.sections import ParentSection
 from controller.fleet.attention.signals import RetirementNotice, UnknownToParent
 from controller.replica.journal import Journal
@@ -277,8 +277,7 @@ class ParentDialer:
         tls, proofs, signer = None, [], self._replica.signer
         if credentials is not None:
             tls = ClientTls.from_credentials(credentials, credentials.controller_name(levels_up=1))
-            signers = (*signer.store.shared.signing_keys, signer.current)
-            proofs = create_proofs(signers, fingerprint(credentials.leaf))
+            proofs = create_proof(signer, fingerprint(credentials.leaf))
 
         def close_on_strategy_change(applied_commit: AppliedCommit) -> None:
             # The first session of a domain delivers the record that contains its sync strategy.

@@ -65,14 +65,6 @@ class Signer(Protocol):
         """Signs a message."""
 
 
-class KeyPair(Signer, Protocol):
-    """A `Signer` that also exposes its public key."""
-
-    @property
-    def public_key(self) -> bytes:
-        """The raw public key."""
-
-
 class Verifier(Protocol):
     """Verifies signatures with raw public keys."""
 

@@ -19,12 +19,12 @@ from federation.events.aspects import (
     DECLARED,
     GENESIS,
     KEY_GRANT,
-    KEY_SUCCESSION,
+    KEY_RETIREMENT,
     ROOT_SUCCESSION,
     RUN_DECISION,
     STREAM_SEALED,
 )
-from federation.events.chain import compute_key_id, seal_message
+from federation.events.chain import seal_message
 from federation.events.codec import Write
 from federation.events.identifiers import LANES, Lane, StreamId
 from federation.events.incarnations import (
@@ -34,8 +34,7 @@ from federation.events.incarnations import (
     is_valid_incarnation,
 )
 from federation.rules.authority import AuthorityTable
-from federation.rules.key_proofs import KeyName, KeyProof, find_proof
-from federation.rules.keys import KEY_NOT_VALID, KEY_UNKNOWN, KeyRing, index_stream_ends
+from federation.rules.keys import KEY_NOT_VALID, KEY_UNKNOWN, KeyRing
 from federation.rules.root_succession import ROOT_UNKNOWN
 from souverix.internal.v1 import aspect_pb2, event_pb2, facts_pb2
 from souverix.v1 import authority_pb2, controller_pb2, signing_key_pb2
@@ -80,7 +79,8 @@ def adopt_genesis(
         return False
     keys.roots.adopt(genesis)
     keys.add_grant(genesis.key)
-    table.put(genesis.authority)
+    if not genesis.key.replaced_key_ids or table.get_record(genesis.domain) is None:
+        table.put(genesis.authority)
     return True
 
 
@@ -100,13 +100,14 @@ def is_genesis_run(
 def _read_valid_genesis(
     write: Write | None, stream: StreamId, keys: KeyRing
 ) -> facts_pb2.Genesis | None:
-    if write is None or write.aspect != GENESIS or write.sequence != 1:
+    if write is None or write.aspect != GENESIS:
         return None
     genesis: facts_pb2.Genesis = write.body()
     is_valid = (
         (genesis.domain, genesis.key.controller) == (stream.domain, stream.origin.controller)
         and get_generation(stream.origin.incarnation)
         == (genesis.key.first_incarnation or FIRST_INCARNATION)
+        and (write.sequence == 1 or bool(genesis.key.replaced_key_ids))
         and keys.roots.is_genesis_valid(genesis)
     )
     return genesis if is_valid else None
@@ -135,7 +136,6 @@ def check_run(
     stream: StreamId,
     seal: event_pb2.Seal,
     first_write: Write | None,
-    first_sequence: int,
     keys: KeyRing,
     table: AuthorityTable,
     *,
@@ -144,7 +144,7 @@ def check_run(
     """Checks that an event run is signed with a key that is authorized for its stream.
 
     Returns a rejection reason, or an empty string if the run is valid. `first_write` is the run's first unapplied
-    event, and `first_sequence` is its sequence number. Set `verified` if the signature has already been checked.
+    event. Set `verified` if the signature has already been checked.
     """
     controller = stream.origin.controller
     if not keys.has_key(controller, seal.key_id):
@@ -165,50 +165,7 @@ def check_run(
         ):
             return "DOMAIN_UNKNOWN"
         domain = parent
-    return keys.check_entitlement(stream, domain, first_sequence, seal.sequence, seal.key_id, table)
-
-
-def find_anchor_key(
-    stream: StreamId,
-    seal: event_pb2.Seal,
-    writes: Iterable[Write | None],
-    keys: KeyRing,
-    table: AuthorityTable,
-) -> str:
-    """For a run signed with an unknown key, returns the ID of the known key from which that key was rotated.
-
-    A controller that loses key rotations in a restore publishes them again, signed with its newest key. `writes` must
-    start with these rotations, and they must form a chain from a known key to the signing key. The known key must still
-    be valid, so that a key cannot be rotated twice. Returns an empty string if these conditions are not met.
-    """
-    successions = []
-    for write in writes:
-        if write is None or write.aspect != KEY_SUCCESSION or not write.body().restated:
-            break
-        successions.append(write)
-    controller, domain = stream.origin.controller, stream.domain
-    proof = find_proof(
-        KeyName(controller, domain, seal.key_id),
-        [write.body().endorsement for write in reversed(successions)],
-        lambda key: keys.has_key(controller, key.key_id),
-    )
-    if proof is None or not proof.endorsements:
-        return ""
-    if any(
-        (endorsement.controller, endorsement.domain) != (controller, domain)
-        for endorsement in proof.endorsements
-    ):
-        return ""  # Reject endorsements of keys that were granted to other controllers.
-    known_key_id, sequence = proof.anchor.key_id, successions[0].sequence
-    if keys.check_entitlement(stream, domain, sequence, sequence, known_key_id, table):
-        return ""
-    proven_key = proof.verify(keys.verifier, keys.public_key(controller, known_key_id) or b"")
-    message = seal_message(stream, seal.sequence, seal.chain_hash)
-    return (
-        known_key_id
-        if proven_key and keys.verifier.verify(proven_key, message, seal.signature)
-        else ""
-    )
+    return keys.check_entitlement(stream, domain, seal.sequence, seal.key_id, table)
 
 
 def is_domain_pending(stream: StreamId, first_write: Write | None, table: AuthorityTable) -> bool:
@@ -245,8 +202,8 @@ def check_event(
         reason = check_granting_write(stream, write, keys, table)
     elif write.aspect == ADMISSION:
         reason = _check_timestamp_cap(stream, write.body(), keys, table)
-    elif write.aspect == KEY_SUCCESSION:
-        reason = _check_succession(stream, write, seal, keys)
+    elif write.aspect == KEY_RETIREMENT:
+        reason = _check_key_retirement(stream, write.body(), seal, keys)
     elif write.aspect == ROOT_SUCCESSION:
         reason = _check_root_succession(stream, write.body(), keys, table)
     if reason or table.is_term_known(stream.domain, write.term):
@@ -334,35 +291,18 @@ def _is_valid_decision(body: facts_pb2.UnappliedBatchDecision) -> bool:
     )
 
 
-def _check_succession(stream: StreamId, write: Write, seal: event_pb2.Seal, keys: KeyRing) -> str:
-    """Checks a key rotation. Returns a rejection reason, or an empty string if it is valid.
-
-    A controller may rotate only its own key, and must specify the last event signed with the old key.
-    """
-    body: facts_pb2.KeySuccession = write.body()
-    stream_end = index_stream_ends(body.controller, body.ends).get(stream)
-    is_valid = (
-        StreamId(body.domain, stream.origin, stream.lane) == stream
-        and (body.controller, body.incarnation) == stream.origin
-        and body.old_key_id != body.key_id == compute_key_id(body.public_key)
-    )
-    if not is_valid or stream_end is None:
-        return "SUCCESSION_INVALID"
-    if body.restated:
-        old_key = keys.public_key(body.controller, body.old_key_id)
-        if old_key is None:
-            return KEY_UNKNOWN
-        proof = KeyProof(KeyName(body.controller, body.domain, body.old_key_id), [body.endorsement])
-        is_valid = (
-            write.sequence <= stream_end.last_sequence <= seal.sequence
-            and proof.verify(keys.verifier, old_key) == body.public_key
-        )
-    else:
-        is_valid = (
-            body.old_key_id == seal.key_id
-            and stream_end.last_sequence == write.sequence == seal.sequence
-        )
-    return "" if is_valid else "SUCCESSION_INVALID"
+def _check_key_retirement(
+    stream: StreamId, body: facts_pb2.KeyRetirement, seal: event_pb2.Seal, keys: KeyRing
+) -> str:
+    """Checks that a key is retired by its own controller, with a key that replaces it. Returns a reason if not."""
+    is_valid = (body.controller, body.domain) == (stream.origin.controller, stream.domain) and len(
+        body.stream_digests
+    ) == len(body.last_sequences)
+    if not is_valid:
+        return "KEY_RETIREMENT_INVALID"
+    # A grant that permits the retirement may still be replicating.
+    replaced = keys.find_replaced_keys(body.controller, body.domain, seal.key_id)
+    return "" if body.key_id in replaced else KEY_NOT_VALID
 
 
 def _check_root_succession(

@@ -1,19 +1,15 @@
 """Proves a controller's signing key to a peer that has missed the events that introduced the key.
 
 A bundle must be authenticated before its events are read, but the event that introduces the exporter's key may be in
-that very bundle. So every key change also records an *endorsement*: a self-contained signature over the new key. A
-rotated key is endorsed by its predecessor, and a granted key by the upstream controller that granted it.
+that very bundle. So the grant of a new key contains an *endorsement*: the granting controller's self-contained
+signature over that key.
 
 The exporter lists the endorsements that lead to its key, newest first. The importer follows them back to the first key
-that it knows, the *anchor*. Suppose a zone rotates from K1 to K2 to K3, and sends "K2 endorses K3, K1 endorses K2":
-
-- If the parent knows only K1, the anchor is K1, and the bundle is accepted.
-- If the parent has revoked K1, the bundle is rejected.
-- If the parent knows that K1 was replaced by K4, the bundle is rejected: K2 may belong to a thief of K1.
+that it knows, the *anchor*. For example, a region with the new key K2 sends "the root's key R endorses K2" to an
+air-gapped zone. The zone accepts the bundle, unless it knows that R is retired or revoked.
 
 The search never continues past a known key, so replaying the endorsement of a revoked key does not revive the key.
-A proof authenticates a bundle, or a restated succession. Keys become valid for other events through the log alone
-(`federation.rules.keys`).
+A proof authenticates only a bundle. Keys become valid for events through the log alone (`federation.rules.keys`).
 """
 
 from __future__ import annotations
@@ -28,8 +24,8 @@ from souverix.internal.v1.facts_pb2 import KeyEndorsement
 
 ENDORSEMENT_TAG = b"souverix.key-endorsement.v1\0"
 
-#: Maximum length of a proof: about 200 KiB, and enough for an importer that missed 19 years of weekly rotations.
-MAX_ENDORSEMENTS = 1024
+#: Maximum length of a proof, which has at most one endorsement for each level of the domain tree.
+MAX_ENDORSEMENTS = 64
 
 
 class KeyName(NamedTuple):
@@ -47,11 +43,10 @@ class KeyProof(NamedTuple):
     endorsements: Sequence[KeyEndorsement]
 
     def is_authorized(self, table: AuthorityTable) -> bool:
-        """Returns whether every key was endorsed by its own controller or by an upstream controller."""
+        """Returns whether every key was endorsed by an upstream controller."""
         return all(
-            endorsement.signer == endorsement.controller
-            if endorsement.signer_domain == endorsement.domain
-            else table.is_within(endorsement.domain, endorsement.signer_domain)
+            endorsement.signer_domain != endorsement.domain
+            and table.is_within(endorsement.domain, endorsement.signer_domain)
             for endorsement in self.endorsements
         )
 

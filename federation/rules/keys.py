@@ -1,15 +1,17 @@
 """Determines which signing key is valid for each part of an event stream.
 
-A key becomes valid through a grant or a succession. A *grant* is written by an upstream controller, and covers one
-domain and its descendants. A *succession* is a key rotation: a controller appoints its own next key and retires the old
-key. After a revocation, later incarnations need a newly granted key.
+A key becomes valid only through a *grant*, which an upstream controller writes, and which covers one domain and its
+descendants. After a planned change, a *retirement* limits the old key to the events that it has signed. After a
+revocation, later incarnations need a newly granted key.
 
 Validity depends only on stream positions, never on time or on the order in which records arrive.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import hashlib
+from collections.abc import Iterable, Iterator, Sequence
+from copy import copy
 from typing import NamedTuple
 
 from federation.events.chain import Verifier, compute_key_id, seal_message
@@ -35,15 +37,12 @@ class Entitlement(NamedTuple):
     domain: str
     #: The first controller incarnation for which the key is valid.
     first_incarnation: str
-    #: The last event signed with the previous key in each stream of that incarnation, or None for a granted key.
-    ends: Mapping[StreamId, int] | None = None
 
 
-class _Succession(NamedTuple):
-    domain: str
-    incarnation: str
-    old_key_id: str
-    ends: Mapping[StreamId, int]
+class _Retirement(NamedTuple):
+    time_ms: int
+    #: The last event that the key may sign, by stream digest.
+    ends: dict[bytes, int]
 
 
 class KeyRing:
@@ -67,13 +66,13 @@ class KeyRing:
         self._grants: dict[_Key, dict[tuple[str, str], facts_pb2.KeyGrant]] = {}
         self._domains: dict[str, frozenset[str]] = {}
         self._generations: dict[str, frozenset[str]] = {}
-        #: Successions by their new key.
-        self._successions: dict[_Key, dict[bytes, facts_pb2.KeySuccession]] = {}
-        #: Successions by their old key.
-        self._successions_by_old_key: dict[_Key, list[_Succession]] = {}
+        #: Retirements by key, then by the domain that the controller serves.
+        self._retirements: dict[_Key, dict[str, _Retirement]] = {}
+        #: How often a further retirement has raised a final position, which makes rejected events valid.
+        self.raised_end_count = 0
         #: controller -> (domain, highest revoked incarnation).
         self._revocations: dict[str, set[tuple[str, str]]] = {}
-        #: Controllers whose keys are restricted by a succession, a revocation or a minimum incarnation.
+        #: Controllers whose keys are restricted by a retirement, a revocation or a minimum incarnation.
         self._restricted_controllers: set[str] = set()
         self._entitlements: dict[_Key, tuple[Entitlement, ...]] = {}
 
@@ -89,10 +88,12 @@ class KeyRing:
         key = (controller, grant.key_id)
         self._keys[key] = grant.public_key
         grants, scope = self._grants.setdefault(key, {}), (grant.domain, grant.first_incarnation)
-        # Duplicate grants differ only in their endorsements. Pick one regardless of arrival order.
-        grants[scope] = max(
-            grant, grants.get(scope, grant), key=lambda candidate: candidate.endorsement.signature
+        # Duplicate grants can follow a restore of their writer. Merge them regardless of arrival order.
+        earlier = grants.get(scope, grant)
+        merged = grants[scope] = copy(
+            max(grant, earlier, key=lambda each: each.endorsement.signature)
         )
+        merged.replaced_key_ids[:] = sorted({*grant.replaced_key_ids, *earlier.replaced_key_ids})
         self._domains[controller] = self.list_granted_domains(controller) | {grant.domain}
         if generation := grant.first_incarnation:
             self._generations[controller] = frozenset(
@@ -101,25 +102,16 @@ class KeyRing:
             self._restricted_controllers.add(controller)
         self._entitlements.clear()
 
-    def add_successor(self, succession: facts_pb2.KeySuccession) -> None:
-        """Adds the new key from a key rotation. Call `retire_old_key` to retire the old key."""
-        if succession.key_id != compute_key_id(succession.public_key):
-            return
-        key = (succession.controller, succession.key_id)
-        self._keys[key] = succession.public_key
-        digest = succession.SerializeToString(deterministic=True)
-        self._successions.setdefault(key, {})[digest] = succession
-        self._restricted_controllers.add(succession.controller)
-        self._entitlements.clear()
-
-    def retire_old_key(self, succession: facts_pb2.KeySuccession) -> None:
-        """Retires the old key of a key rotation."""
-        key = (succession.controller, succession.old_key_id)
-        entry = _parse_succession(succession)
-        successions = self._successions_by_old_key.setdefault(key, [])
-        if entry not in successions:
-            successions.append(entry)
-        self._restricted_controllers.add(succession.controller)
+    def retire(self, record: facts_pb2.KeyRetirement) -> None:
+        """Limits a key to its final positions. Further records only raise them, so their order does not matter."""
+        by_domain = self._retirements.setdefault((record.controller, record.key_id), {})
+        time_ms, ends = by_domain.get(record.domain) or _Retirement(record.time_ms, {})
+        for digest, sequence in zip(record.stream_digests, record.last_sequences, strict=False):
+            if sequence > ends.get(digest, 0):
+                ends[digest] = sequence
+                self.raised_end_count += record.domain in by_domain
+        by_domain[record.domain] = _Retirement(min(time_ms, record.time_ms), ends)
+        self._restricted_controllers.add(record.controller)
 
     def add_revocation(self, controller: str, domain: str, incarnation: str) -> None:
         """Records that a controller's streams in a subtree are revoked, up to and including `incarnation`."""
@@ -132,11 +124,6 @@ class KeyRing:
         """Yields one grant for each combination of key, domain and first incarnation."""
         for grants_by_scope in self._grants.values():
             yield from (grants_by_scope[scope] for scope in sorted(grants_by_scope))
-
-    def successions(self) -> Iterator[facts_pb2.KeySuccession]:
-        """Yields all applied key successions."""
-        for by_digest in self._successions.values():
-            yield from by_digest.values()
 
     def find_domain(self, controller: str) -> str | None:
         """Returns the domain that a controller serves (the first by name, if several), or None without a grant."""
@@ -166,17 +153,37 @@ class KeyRing:
         return sum(owner == controller for owner, _ in self._keys)
 
     def has_restrictions(self, controller: str) -> bool:
-        """Returns whether a controller's keys are restricted, for example by a succession or a revocation."""
+        """Returns whether a controller's keys are restricted, for example by a retirement or a revocation."""
         return controller in self._restricted_controllers
 
-    def is_retired(self, controller: str, key_id: str) -> bool:
-        """Returns whether the controller has rotated away from this key."""
-        return (controller, key_id) in self._successions_by_old_key
+    def list_key_ids(self, controller: str, domain: str) -> list[str]:
+        """Returns the sorted IDs of all keys that a controller has been granted in `domain`."""
+        return sorted(
+            key_id
+            for owner, key_id in self._keys
+            if owner == controller and domain in self.find_domains_of_key(owner, key_id)
+        )
+
+    def find_replaced_keys(self, controller: str, domain: str, key_id: str) -> set[str]:
+        """Returns the IDs of the keys that the grant of `key_id` allows it to retire."""
+        grants = self._grants.get((controller, key_id), {}).values()
+        return {
+            each for grant in grants if grant.domain == domain for each in grant.replaced_key_ids
+        } - {key_id}
+
+    def is_retired(self, controller: str, domain: str, key_id: str) -> bool:
+        """Returns whether the controller of `domain` has recorded the final positions of this key."""
+        return self.get_retire_time_ms(controller, domain, key_id) is not None
+
+    def get_retire_time_ms(self, controller: str, domain: str, key_id: str) -> int | None:
+        """Returns when the controller of `domain` retired a key, in milliseconds since the epoch, or None."""
+        retirement = self._retirements.get((controller, key_id), {}).get(domain)
+        return retirement.time_ms if retirement else None
 
     def is_replaced(self, stream: StreamId, key_id: str, table: AuthorityTable) -> bool:
-        """Returns whether the stream's writer has rotated away from this key in the stream's domain."""
-        successions = self._successions_by_old_key.get((stream.origin.controller, key_id), ())
-        return any(table.is_within(stream.domain, succession.domain) for succession in successions)
+        """Returns whether the stream's writer has retired this key in the stream's domain."""
+        domains = self._retirements.get((stream.origin.controller, key_id), ())
+        return any(table.is_within(stream.domain, domain) for domain in domains)
 
     def is_revoked(self, controller: str, domain: str, key_id: str, table: AuthorityTable) -> bool:
         """Returns whether the controller of `domain` was revoked after this key was introduced."""
@@ -205,10 +212,7 @@ class KeyRing:
         self, controller: str, domain: str, key_id: str
     ) -> facts_pb2.KeyEndorsement | None:
         """Returns the signature that certifies a key for `domain`, or None. A controller's first key has none."""
-        key = (controller, key_id)
-        records: list[facts_pb2.KeyGrant | facts_pb2.KeySuccession]
-        records = [*self._grants.get(key, {}).values(), *self._successions.get(key, {}).values()]
-        for record in records:
+        for record in self._grants.get((controller, key_id), {}).values():
             if record.domain == domain and record.HasField("endorsement"):
                 return record.endorsement
         return None
@@ -222,19 +226,20 @@ class KeyRing:
         key = (controller, key_id)
         cached = self._entitlements.get(key)
         if cached is None:
-            cached = self._entitlements[key] = tuple(self._find_entitlements(key))
+            cached = self._entitlements[key] = tuple(
+                map(Entitlement._make, sorted(self._grants.get(key, ())))
+            )
         return cached
 
     def check_entitlement(
         self,
         stream: StreamId,
         domain: str,
-        first_sequence: int,
         last_sequence: int,
         key_id: str,
         table: AuthorityTable,
     ) -> str:
-        """Checks that a known key may sign the events `first_sequence` to `last_sequence` of a stream.
+        """Checks that a known key may sign a stream up to the event `last_sequence`.
 
         `domain` is the stream's domain, or its nearest ancestor if the domain is not in the tree yet. Returns a
         rejection reason, or an empty string if the key is valid for those events.
@@ -248,17 +253,12 @@ class KeyRing:
             return OUT_OF_SCOPE
         if controller not in self._restricted_controllers:
             return ""
-        if self._is_retired_before(stream, domain, last_sequence, key_id, table):
+        if self.is_retired_before(stream, domain, last_sequence, key_id, table):
             return KEY_SUPERSEDED
         revocations = self._revocations.get(controller, ())
         for entitlement in in_scope:
             first_incarnation = entitlement.first_incarnation
             if first_incarnation > incarnation:
-                continue
-            previous_key_end = (
-                entitlement.ends.get(stream, 0) if entitlement.ends is not None else 0
-            )
-            if first_incarnation == incarnation and first_sequence <= previous_key_end:
                 continue
             if not any(
                 first_incarnation <= revoked_incarnation < incarnation
@@ -268,20 +268,16 @@ class KeyRing:
                 return ""
         return KEY_NOT_VALID
 
-    def _is_retired_before(
+    def is_retired_before(
         self, stream: StreamId, domain: str, sequence: int, key_id: str, table: AuthorityTable
     ) -> bool:
         """Returns whether the key was retired before event `sequence` of the stream."""
-        controller, incarnation = stream.origin
-        for succession in self._successions_by_old_key.get((controller, key_id), ()):
-            if not table.is_within(domain, succession.domain):
-                continue
-            rotation_incarnation = succession.incarnation
-            if incarnation > rotation_incarnation or (
-                incarnation == rotation_incarnation and sequence > succession.ends.get(stream, 0)
-            ):
-                return True
-        return False
+        retirements = self._retirements.get((stream.origin.controller, key_id), {})
+        return any(
+            table.is_within(domain, served_domain)
+            and sequence > retirement.ends.get(compute_stream_digest(stream), 0)
+            for served_domain, retirement in retirements.items()
+        )
 
     def is_seal_valid(self, stream: StreamId, seal: event_pb2.Seal) -> bool:
         """Returns whether the seal has a valid signature from a known key of the stream's writer."""
@@ -290,61 +286,6 @@ class KeyRing:
             return False
         message = seal_message(stream, seal.sequence, seal.chain_hash)
         return self.verifier.verify(key, message, seal.signature)
-
-    def _find_entitlements(self, key: _Key) -> Iterator[Entitlement]:
-        """Yields a key's signing permissions, including those inherited through rotations republished after a
-        restore.
-        """
-        yield from self._iter_own_entitlements(key)
-        pending_successions = list(self._successions.get(key, {}).values())
-        seen = set()
-        while pending_successions:
-            succession = pending_successions.pop()
-            old_key, domain = (succession.controller, succession.old_key_id), succession.domain
-            if succession.restated and (old_key, domain) not in seen:
-                seen.add((old_key, domain))
-                yield from (
-                    entitlement
-                    for entitlement in self._iter_own_entitlements(old_key)
-                    if entitlement.domain == domain
-                )
-                pending_successions += (
-                    predecessor
-                    for predecessor in self._successions.get(old_key, {}).values()
-                    if predecessor.domain == domain
-                )
-
-    def _iter_own_entitlements(self, key: _Key) -> Iterator[Entitlement]:
-        controller, _ = key
-        for domain, incarnation in sorted(self._grants.get(key, ())):
-            yield Entitlement(domain, incarnation)
-        for succession in self._successions.get(key, {}).values():
-            if not succession.restated and self._derives_from_grant(controller, succession):
-                yield Entitlement(
-                    succession.domain, succession.incarnation, _parse_succession(succession).ends
-                )
-
-    def _derives_from_grant(self, controller: str, succession: facts_pb2.KeySuccession) -> bool:
-        """Returns whether the chain of key rotations leads back to a key that was granted in the same domain."""
-        seen = {succession.old_key_id}
-        pending_successions = [(succession.old_key_id, succession.incarnation)]
-        while pending_successions:
-            key_id, incarnation = pending_successions.pop()
-            grants = self._grants.get((controller, key_id), ())
-            if any(
-                domain == succession.domain and first_incarnation <= incarnation
-                for domain, first_incarnation in grants
-            ):
-                return True
-            for predecessor in self._successions.get((controller, key_id), {}).values():
-                if (
-                    predecessor.domain == succession.domain
-                    and predecessor.incarnation <= incarnation
-                    and predecessor.old_key_id not in seen
-                ):
-                    seen.add(predecessor.old_key_id)
-                    pending_successions.append((predecessor.old_key_id, predecessor.incarnation))
-        return False
 
 
 def index_stream_ends(
@@ -362,11 +303,7 @@ def index_stream_ends(
     return ends_by_stream
 
 
-def _parse_succession(succession: facts_pb2.KeySuccession) -> _Succession:
-    ends = index_stream_ends(succession.controller, succession.ends)
-    return _Succession(
-        succession.domain,
-        succession.incarnation,
-        succession.old_key_id,
-        {stream: end.last_sequence for stream, end in ends.items()},
-    )
+def compute_stream_digest(stream: StreamId) -> bytes:
+    """Identifies a stream in a `KeyRetirement`. Full IDs would not fit, and would reveal a child's siblings."""
+    name = f"{stream.domain}/{stream.origin.incarnation}/{int(stream.lane)}"
+    return hashlib.sha256(name.encode()).digest()[:12]

@@ -78,12 +78,17 @@ class StreamState:
         if not self.keys or self.keys[-1][1] != key_id:
             self.keys.append((self.applied + 1, key_id))
 
-    def iter_key_ranges(self) -> Iterator[tuple[int, int, str]]:
-        """Yields (first, last, key ID) for each range of applied events, omitting ranges without a key ID."""
+    def iter_applied_key_ends(self) -> Iterator[tuple[str, int]]:
+        """Yields (key ID, last sequence number) for each range of applied events that has a key ID."""
         ends = [first_sequence - 1 for first_sequence, _ in self.keys[1:]] + [self.applied]
-        for (first_sequence, key_id), last_sequence in zip(self.keys, ends, strict=True):
+        for (first_sequence, key_id), last_sequence in zip(self.keys, ends, strict=False):
             if key_id and first_sequence <= last_sequence:
-                yield first_sequence, min(last_sequence, self.applied), key_id
+                yield key_id, min(last_sequence, self.applied)
+
+    def find_key_ends(self) -> dict[str, int]:
+        """Returns the last applied or waiting event that each key has signed, by key ID."""
+        waiting_ends = {run.seal.key_id: run.seal.sequence for run in self.waiting}
+        return dict(self.iter_applied_key_ends()) | waiting_ends
 
     def skip_to(self, last_sequence: int) -> None:
         """Advances the applied position to `last_sequence` without applying the events in between."""

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from federation.events import aspects
-from federation.events.aspects import KEY_SUCCESSION
+from federation.events.aspects import KEY_RETIREMENT
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, StreamId
 from federation.events.merge import Siblings
@@ -47,7 +47,7 @@ class RunSegment(NamedTuple):
 
 
 class ValidityChecker:
-    """Checks events against revocations, key rotations, operator decisions and truncations."""
+    """Checks events against revocations, key retirements, operator decisions and truncations."""
 
     def __init__(
         self,
@@ -90,8 +90,6 @@ class ValidityChecker:
         """Adds a record of one of the `INVALIDATING_ASPECTS`, and requests a rebuild if it affects applied events."""
         encoded_body = body.SerializeToString(deterministic=True)
         self.discovered.add(aspect, encoded_body)
-        if aspect == KEY_SUCCESSION:
-            self._keys.add_successor(body)
         if encoded_body not in self.preloaded.records.get(aspect, ()):
             self._load_record(aspect, body)
             if aspect == aspects.STREAM_SEALED and body.positions_only:
@@ -99,7 +97,7 @@ class ValidityChecker:
                 revoked_incarnation = self.restrictions.revoked_incarnation(body.controller)
                 self.needs_rebuild |= revoked_incarnation >= body.incarnation
             elif not self.needs_rebuild:
-                self.needs_rebuild = self._has_invalid_events(body.controller)
+                self.needs_rebuild = self._has_invalid_events(aspect, body.controller)
 
     def truncate(self, truncations: Iterable[Truncation]) -> None:
         """Adds truncations, and requests a rebuild if they drop or adopt events in commits already replayed."""
@@ -297,8 +295,8 @@ class ValidityChecker:
             self.restrictions.mark_contradicted(stream)
 
     def _load_record(self, aspect: Aspect, body: Any) -> None:
-        if aspect == KEY_SUCCESSION:
-            self._keys.retire_old_key(body)
+        if aspect == KEY_RETIREMENT:
+            self._keys.retire(body)
         elif aspect == aspects.STREAM_SEALED and body.positions_only:
             self.restrictions.add_positions(body)
         elif aspect == aspects.STREAM_SEALED:
@@ -307,16 +305,17 @@ class ValidityChecker:
         else:
             self.restrictions.add_decision(body)
 
-    def _has_invalid_events(self, controller: str) -> bool:
-        """Returns whether any applied event from `controller` has become invalid."""
+    def _has_invalid_events(self, aspect: Aspect, controller: str) -> bool:
+        """Returns whether a new record of `aspect` invalidates any applied event from `controller`."""
+        is_invalid = self._has_invalid_signer if aspect == KEY_RETIREMENT else self._is_invalidated
         return any(
-            self._is_invalidated(stream, stream_state)
+            is_invalid(stream, stream_state)
             for stream, stream_state in self._streams.items()
             if stream.origin.controller == controller and stream_state.applied
         )
 
     def _is_invalidated(self, stream: StreamId, stream_state: StreamState) -> bool:
-        """Returns whether a revocation, discard decision or key rotation invalidates applied events in the stream."""
+        """Returns whether a revocation or a discard decision invalidates applied events in the stream."""
         limit = self.limit(stream)
         if limit is not None and (
             stream_state.applied > limit.last
@@ -336,9 +335,12 @@ class ValidityChecker:
             for decision in self.restrictions.decisions(stream)
         ):
             return True
+        return self._has_invalid_signer(stream, stream_state)
+
+    def _has_invalid_signer(self, stream: StreamId, stream_state: StreamState) -> bool:
         return stream.origin.controller != self._controller and any(
             self._keys.check_entitlement(
-                stream, stream.domain, first_sequence, last_sequence, key_id, self._authority
+                stream, stream.domain, last_sequence, key_id, self._authority
             )
-            for first_sequence, last_sequence, key_id in stream_state.iter_key_ranges()
+            for key_id, last_sequence in stream_state.iter_applied_key_ends()
         )

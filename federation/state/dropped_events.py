@@ -14,7 +14,7 @@ import heapq
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from federation.events.aspects import AUDIT, KEY_SUCCESSION
+from federation.events.aspects import AUDIT, KEY_RETIREMENT
 from federation.events.codec import Write, aspect_by_name
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2, snapshot_pb2
@@ -80,8 +80,8 @@ class DroppedEvents:
         """Starts tracking events that have lost their effect."""
         missing = self.missing.setdefault(domain, {})
         for write in filter(None, writes):
-            if write.aspect == KEY_SUCCESSION:
-                # Key rotations are never reappended. The writer republishes them as new events if needed.
+            if write.aspect == KEY_RETIREMENT:
+                # Key retirements are never reappended. The writer republishes them as new events if needed.
                 continue
             missing[_get_event_identity(write)] = None
         if len(missing) > MAX_TRACKED_EVENTS * 5 // 4:

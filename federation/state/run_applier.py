@@ -14,7 +14,6 @@ from federation.rules.acceptance import (
     PENDING_REASONS,
     check_event,
     check_run,
-    find_anchor_key,
     is_domain_pending,
 )
 from federation.rules.authority import AuthorityTable
@@ -131,7 +130,7 @@ class RunApplier:
     def _check_declaration(self, stream: StreamId, run: ReceivedRun, write: Write) -> str:
         """Checks an authority record of an unknown domain. Returns a rejection reason, or an empty string."""
         keys, tree, seal = self.keys, self.authority, run.seal
-        reason = check_run(stream, seal, write, write.sequence, keys, tree, verified=run.verified)
+        reason = check_run(stream, seal, write, keys, tree, verified=run.verified)
         return reason or check_event(stream, write, seal, keys, tree)
 
     def _check_own_record(self, stream: StreamId, run: ReceivedRun, write: Write) -> str:
@@ -174,14 +173,10 @@ class RunApplier:
                 ):
                     return "DOMAIN_UNKNOWN"
                 state.record_signing_key("")
-            elif not is_local and (reason := self._check_signer(stream, state, run, applied_count)):
-                key_id = find_anchor_key(
-                    stream, run.seal, run.writes[applied_count:], self.keys, self.authority
-                )
-                if not key_id:
-                    return reason
-                state.record_signing_key(key_id)
-                end_sequence = state.applied + 1
+            elif is_local:
+                state.record_signing_key(run.seal.key_id)
+            elif reason := self._check_signer(stream, state, run, applied_count):
+                return reason
             writes = filter(None, run.writes[applied_count : end_sequence - base_sequence])
             for write in merges.plain(stream, writes, applied_commit):
                 state.applied = write.sequence - 1
@@ -208,7 +203,6 @@ class RunApplier:
             stream,
             run.seal,
             run.writes[applied_count],
-            state.applied + 1,
             self.keys,
             self.authority,
             verified=run.verified,

@@ -583,7 +583,7 @@ class FederationState:
         self._needs_recheck = True
 
     def _apply_invalidation(self, stream: StreamId, write: Write) -> None:
-        """Applies a stream revocation, key rotation or operator decision, which may invalidate other events.
+        """Applies a stream revocation, key retirement or operator decision, which may invalidate other events.
 
         An unauthorized decision is ignored, even if this controller wrote it.
         """

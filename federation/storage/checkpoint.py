@@ -15,7 +15,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
-from federation.events.aspects import KEY_SUCCESSION, RUN_DECISION, STREAM_SEALED
+from federation.events.aspects import KEY_RETIREMENT, RUN_DECISION, STREAM_SEALED
 from federation.events.codec import dot_to_message, stream_to_message
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.rules.packed_columns import Columns, pack_columns
@@ -412,7 +412,6 @@ def _encode_authorities(state: FederationState) -> bytes:
         tenure_start=state.term_start_timestamps,
         highest_terms=state.authority.highest_terms,
         grants=state.keys.grants(),
-        successions=state.keys.successions(),
         bounds=_invalidations_to_message(state.validity.discovered),
         foreknown=_invalidations_to_message(state.validity.preloaded),
         # The reappend queue is not checkpointed, and can be recovered only by replaying the log.
@@ -426,7 +425,7 @@ def _invalidations_to_message(invalidations: KnownInvalidations) -> snapshot_pb2
     return snapshot_pb2.Bounds(
         sealed=invalidations.bodies(STREAM_SEALED),
         decisions=invalidations.bodies(RUN_DECISION),
-        successions=invalidations.bodies(KEY_SUCCESSION),
+        key_retirements=invalidations.bodies(KEY_RETIREMENT),
         contradicted=[stream_to_message(stream) for stream in sorted(invalidations.contradicted)],
         truncations=[
             snapshot_pb2.LoggedTruncation(

@@ -11,7 +11,7 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 from federation.errors import CorruptStore, InvalidWrite
-from federation.events.aspects import CONFLICT, KEY_SUCCESSION, RUN_DECISION, STREAM_SEALED
+from federation.events.aspects import CONFLICT, KEY_RETIREMENT, RUN_DECISION, STREAM_SEALED
 from federation.events.codec import aspect_by_name, stream_from_message
 from federation.events.identifiers import Dot, Key, Lane, StreamId
 from federation.rules.packed_columns import unpack_columns
@@ -100,8 +100,6 @@ class _Restorer:
                 state.keys.roots.add(root)
             for grant in part.grants:
                 state.keys.add_grant(grant)
-            for succession in part.successions:
-                state.keys.add_successor(succession)
             state.validity.preload(_invalidations_from_message(part.foreknown))
             state.validity.restore(
                 _invalidations_from_message(part.bounds), needs_rebuild=part.outdated
@@ -274,7 +272,7 @@ def _invalidations_from_message(part: snapshot_pb2.Bounds) -> KnownInvalidations
     for aspect, bodies in (
         (STREAM_SEALED, part.sealed),
         (RUN_DECISION, part.decisions),
-        (KEY_SUCCESSION, part.successions),
+        (KEY_RETIREMENT, part.key_retirements),
     ):
         for body in bodies:
             invalidations.add(aspect, body.SerializeToString(deterministic=True))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from federation.events.identifiers import Lane, StreamId
+from federation.rules.keys import KEY_SUPERSEDED
 from federation.rules.restrictions import StreamLimit
 from federation.state.data_policy import OBSERVATIONS, restricting_domain
 from federation.state.name_collisions import is_declined
@@ -39,6 +40,7 @@ class DivergenceTracker:
         self._key_counts: dict[str, int] = {}
         #: True if runs were declined at a time when this controller could not record the ID collision.
         self._has_unrecorded_collision = False
+        self._raised_end_count = scope.state.keys.raised_end_count
         self._scope = scope
         self._state = scope.state
 
@@ -115,11 +117,27 @@ class DivergenceTracker:
         return (
             self._has_new_upstream_writer()
             or self._has_new_upstream_key()
+            or self._has_revalidated_events()
             or any(keys.has_key(controller, key_id) for key_id in self.awaited_keys)
             or (tree_changed and self._has_unrecorded_collision)
             or (tree_changed and self._has_new_revocation())
             or (tree_changed and self._has_rejected_valid_events())
         )
+
+    def _has_revalidated_events(self) -> bool:
+        """Returns whether a new key retirement may cover events from this peer that an earlier one has kept out."""
+        state = self._state
+        if self._raised_end_count == state.keys.raised_end_count:
+            return False
+        if any(
+            (run.reason, run.peer) == (KEY_SUPERSEDED, self._scope.peer)
+            and run.last_sequence > state.received(stream)
+            for stream, runs in state.evidence.items()
+            for run in runs.values()
+        ):
+            return True
+        self._raised_end_count = state.keys.raised_end_count
+        return False
 
     def _has_rejected_valid_events(self) -> bool:
         """Returns whether events that a deferred revocation may have kept out have turned out to be valid."""

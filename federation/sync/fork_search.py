@@ -268,8 +268,8 @@ def compare(
 
     A parent's fork always wins. A child's fork is adopted once, because it may be the only copy of events that were
     lost locally. If that fork is later dropped, this controller reappends its own events from it. A child must present
-    a valid signature for its fork. A rotated-out key may have been stolen, so its signature only lets a child add
-    events from before the rotation, and never replace events.
+    a valid signature for its fork. A retired key may have been stolen, so its signature only lets a child add
+    events from before the key change, and never replace events.
 
     Repair terminates regardless of the order in which peers connect. A log drops a fork only after storing the first
     events of the replacement, so a third peer cannot bring the old fork back. Each child's fork is adopted at most
@@ -295,7 +295,7 @@ def compare(
             revoked_limits[position] = limit
         else:
             diverged_positions.append(position)
-    #: The child's positions that are signed with a rotated-out key, mapped to the key ID.
+    #: The child's positions that are signed with a retired key, mapped to the key ID.
     old_keys: dict[PeerPosition, str] = {}
     if not peer_is_parent:
         verified_keys = yield from _verify_positions(state, diverged_positions)
@@ -455,11 +455,9 @@ def _is_continuation(
 
 
 def _is_key_superseded(state: FederationState, position: PeerPosition, key_id: str) -> bool:
-    """Returns whether the key had already been rotated out at `position`."""
+    """Returns whether the key had already been retired at `position`."""
     stream, sequence = position.stream, position.sequence
-    reason = state.keys.check_entitlement(
-        stream, stream.domain, sequence, sequence, key_id, state.authority
-    )
+    reason = state.keys.check_entitlement(stream, stream.domain, sequence, key_id, state.authority)
     return reason == KEY_SUPERSEDED
 
 
@@ -524,7 +522,7 @@ def _verify_positions(
                     raise PeerError(
                         f"the child has events from {writer} that are signed with unknown key "
                         f"{seal.key_id[:16]!r}. If {writer} was restored from a backup taken before a "
-                        "key rotation, restore a backup from after the rotation into an empty "
+                        "key change, restore a backup from after the key change into an empty "
                         "data_dir"
                     )
                 raise PeerError(

@@ -173,7 +173,7 @@ def _verify_and_decode_runs(
             or not state.keys.is_seal_valid(stream, run.seal)
             or extend_chain(head.chain_hash, run.events) != run.seal.chain_hash
             or state.keys.check_entitlement(
-                stream, own_domain, first_sequence, last_sequence, run.seal.key_id, state.authority
+                stream, own_domain, last_sequence, run.seal.key_id, state.authority
             )
             or state.keys.is_revoked(state.controller, own_domain, run.seal.key_id, state.authority)
         ):

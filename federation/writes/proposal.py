@@ -15,15 +15,13 @@ from typing import Any, NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from federation.errors import InvalidWrite, WrongState
-from federation.events.aspects import AUDIT, AUTHORITY, DECLARED, GENESIS, KEY_SUCCESSION
+from federation.errors import InvalidWrite
+from federation.events.aspects import AUDIT, AUTHORITY, DECLARED, GENESIS
 from federation.events.causality import CausalContext, covers, has_seen
 from federation.events.chain import (
     EPOCH_NONCE_BYTES,
-    KeyPair,
     Signer,
     build_sealed_runs,
-    compute_key_id,
 )
 from federation.events.clock import HybridClock
 from federation.events.codec import (
@@ -265,15 +263,10 @@ class Proposal:
 
         Raises:
             SigningKeyNotActive: If this controller cannot currently sign events.
-            WrongState: If this commit rotates the signing key.
             InvalidWrite: If the event exceeds `MAX_EVENT_BYTES` or is nested too deeply.
         """
         if self.signing_blocked:
             raise signing_blocked_error(self.signing_blocked)
-        if self._is_rotating_key and not (
-            isinstance(body, facts_pb2.KeySuccession) and body.restated
-        ):
-            raise WrongState("the controller's signing key is being rotated; retry the request")
         key = as_key((domain, subject, aspect))
         stream = get_own_stream(domain, self._origin, aspect)
         siblings: Siblings = self.siblings(key) if aspect != AUDIT else ()
@@ -388,62 +381,6 @@ class Proposal:
         )
         sign_endorsement(endorsement, self._signer)
         return endorsement
-
-    def rotate_signing_key(self, public_key: bytes, *, principal: str) -> Write:
-        """Stages a signing key rotation, which must be the commit's last event, and returns the write.
-
-        The caller must sign with the new key from the next commit on.
-        """
-        return self._write_succession(public_key, principal)
-
-    def restate_successions(self, successors: Sequence[KeyPair]) -> None:
-        """Rewrites the key rotations that a restore has lost, oldest first. The last key signs the commit.
-
-        The commit must contain nothing else. Raises `SigningKeyNotActive` if this controller cannot sign.
-        """
-        principal = f"controller:{self.identity.controller}"
-        for number, key in enumerate(successors, 1):
-            remaining_count = len(successors) - number
-            self._write_succession(
-                key.public_key, principal, restated=True, remaining=remaining_count
-            )
-            self._signer = key
-
-    def _write_succession(
-        self, public_key: bytes, principal: str, *, restated: bool = False, remaining: int = 0
-    ) -> Write:
-        """Stages a key rotation event. `remaining` is the number of rotations that follow it in this commit."""
-        origin, domain = self._origin, self.identity.domain
-        control_stream = get_own_stream(domain, origin, KEY_SUCCESSION)
-        succession = facts_pb2.KeySuccession(
-            controller=origin.controller,
-            domain=domain,
-            incarnation=origin.incarnation,
-            old_key_id=self._signer.key_id,
-            key_id=compute_key_id(public_key),
-            public_key=public_key,
-            endorsement=self.endorse(origin.controller, domain, public_key),
-            restated=restated,
-        )
-        last_sequences = {
-            stream_id: stream_state.received
-            for stream_id, stream_state in self.state.streams.items()
-            if stream_id.origin == origin
-        }
-        last_sequences |= {
-            stream: next_sequence - 1 for stream, next_sequence in self._next_sequences.items()
-        }
-        last_sequences[control_stream] = last_sequences.get(control_stream, 0) + 1 + remaining
-        for stream, sequence in sorted(last_sequences.items()):
-            if self.state.authority.is_within(stream.domain, domain):
-                succession.ends.add(
-                    domain=stream.domain,
-                    incarnation=origin.incarnation,
-                    lane=int(stream.lane),
-                    last_sequence=sequence,
-                )
-        subject = f"controllers/{origin.controller}"
-        return self.write(domain, subject, KEY_SUCCESSION, succession, principal=principal)
 
     def _resolved_dots(self, key: Key, siblings: Siblings, context: CausalContext) -> CausalContext:
         """Returns the IDs of the conflicting writes that a new write resolves.
@@ -610,7 +547,7 @@ class Proposal:
             return
         writer_domain = self.state.keys.find_domain(stream.origin.controller)
         can_cap = can_cap_stream(self.state.authority, self.identity.domain, writer_domain, stream)
-        if not can_cap or self.signing_blocked or self._is_rotating_key:
+        if not can_cap or self.signing_blocked:
             return
         future_sequences = [
             write.sequence
@@ -622,10 +559,6 @@ class Proposal:
         )
         principal = f"controller:{self.identity.controller}"
         self.write(*cap_key(stream.domain, record), record, principal=principal)
-
-    @property
-    def _is_rotating_key(self) -> bool:
-        return bool(self._drafts) and self._drafts[-1].write.aspect == KEY_SUCCESSION
 
     # Building the commit.
 

@@ -310,7 +310,7 @@ def _is_outside_peer_subtree(
 def _permanent_rejection_reason(
     stream: StreamId, run: event_pb2.Run, state: FederationState
 ) -> str:
-    """Returns the reason why a revocation or key rotation rules out the run, or an empty string.
+    """Returns the reason why a revocation or key retirement rules out the run, or an empty string.
 
     Storing such a run would block the genuine events.
     """
@@ -324,9 +324,7 @@ def _permanent_rejection_reason(
         return ""
     if table.get_path(stream.domain) is None:
         return ""
-    reason = keys.check_entitlement(
-        stream, stream.domain, first_sequence, last_sequence, key_id, table
-    )
+    reason = keys.check_entitlement(stream, stream.domain, last_sequence, key_id, table)
     if reason not in (KEY_SUPERSEDED, KEY_NOT_VALID):
         return ""
     decisions = state.validity.restrictions.decisions(stream)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from federation.errors import PeerError
-from federation.events.aspects import KEY_SUCCESSION
+from federation.events.aspects import KEY_RETIREMENT
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
 from federation.events.incarnations import choose_restored_incarnation
@@ -122,8 +122,8 @@ def _reappend_commit(proposal: Proposal, commit: event_pb2.Commit) -> int | None
             if proposal.is_full:
                 return event_count - 1
             write = state.decoder.decode(stream, sequence, encoded_event)
-            # A key rotation refers to sequence numbers in the truncated streams, so the leader writes a new one
+            # A key retirement refers to sequence numbers in the truncated streams, so the leader writes a new one
             # instead.
-            if write is not None and write.aspect != KEY_SUCCESSION:
+            if write is not None and write.aspect != KEY_RETIREMENT:
                 proposal.reappend(stream, write, common_sequence, supersedes_reappended=True)
     return None

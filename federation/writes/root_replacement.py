@@ -9,7 +9,7 @@ revokes its own former key generations:
 3. It writes the revocation in the root domain. Every unlisted event of an earlier generation is then void.
 
 Invariant: the controller receives no events until step 3 is complete, so the positions are those of the backup. Each
-step is derived from the state, so a new leader continues the procedure. A planned key change needs only step 1.
+step is derived from the state, so a new leader continues the procedure.
 """
 
 from __future__ import annotations

@@ -18,19 +18,19 @@ _ADVICE = {
         "granted signing key to continue in a new incarnation"
     ),
     KEY_SUPERSEDED: (
-        "the signing key was rotated, and this replica does not have the new key; restore a backup "
-        "from after the rotation into an empty data_dir, copy keys/ from another replica, or grant a "
-        "new key on the parent (souverixctl federation grant-key)"
+        "the signing key was changed, and this replica does not have the new key; restore a backup "
+        "from after the key change into an empty data_dir, or change the key again (souverixctl "
+        "federation change-key)"
     ),
     KEY_NOT_VALID: (
-        "the signing key was granted for an earlier incarnation that has been revoked; grant a new "
-        "key on the parent (souverixctl federation grant-key)"
+        "the signing key was granted for an earlier incarnation that has been revoked; replace this "
+        "controller"
     ),
     OUT_OF_SCOPE: "the signing key was granted for a different domain; grant it for this domain on the parent",
     KEY_UNKNOWN: (
-        "the signing key does not match the key that the parent granted; configure the granted key "
-        "(trust.signing_key), or grant the current key on the parent (souverixctl federation "
-        "grant-key)"
+        "the signing key does not match the key that the parent granted; sync with the parent, "
+        "configure the granted key (trust.signing_key), or have the current key granted (souverixctl "
+        "federation change-key)"
     ),
 }
 
@@ -50,7 +50,7 @@ def blocked_reason(state: FederationState, origin: Origin, domain: str, key_id: 
 def check_signing_key(state: FederationState, origin: Origin, domain: str, key_id: str) -> str:
     """Checks that `origin` may sign with `key_id` in `domain`. Returns a reason code if not, or an empty string.
 
-    Until its first key grant arrives, a controller may sign with any key that has not been rotated out.
+    Until its first key grant arrives, a controller may sign with any key.
     """
     if state.validity.restrictions.revoked_incarnation(origin.controller) >= origin.incarnation:
         return STREAM_SEALED
@@ -62,12 +62,12 @@ def check_signing_key(state: FederationState, origin: Origin, domain: str, key_i
         # The key from the backup was revoked, so a stream that starts with its signature could never be replicated.
         return KEY_NOT_VALID
     if not has_grant:
-        return KEY_SUPERSEDED if keys.is_retired(origin.controller, key_id) else ""
+        return ""
+    if keys.is_retired(origin.controller, domain, key_id):
+        return KEY_SUPERSEDED
     stream = StreamId(domain, origin, Lane.CONTROL)
     next_sequence = state.received(stream) + 1
-    return keys.check_entitlement(
-        stream, domain, next_sequence, next_sequence, key_id, state.authority
-    )
+    return keys.check_entitlement(stream, domain, next_sequence, key_id, state.authority)
 
 
 def is_in_lost_generation(state: FederationState, origin: Origin) -> bool:

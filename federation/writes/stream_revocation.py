@@ -15,6 +15,7 @@ from federation.events.identifiers import StreamId
 from federation.events.incarnations import FIRST_INCARNATION, choose_generation, get_generation_end
 from federation.rules.streams import StreamState
 from federation.state.state import FederationState
+from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 
 #: The last valid event of a stream, and the chain hash after it.
@@ -214,7 +215,7 @@ def build_key_grant(
         is_replacement: True if the same commit revokes the controller.
 
     Raises:
-        WrongState: If the key has already been granted, or no generation is left.
+        WrongState: If no generation is left.
     """
     revoked_incarnation = state.validity.restrictions.revoked_incarnation(controller)
     unrevoked_generations = state.keys.list_generations(controller, after=revoked_incarnation)
@@ -223,15 +224,6 @@ def build_key_grant(
     else:
         valid_from = unrevoked_generations[0] if revoked_incarnation else ""
     key_id = compute_key_id(public_key)
-    for entitlement in state.keys.entitlements(controller, key_id):
-        if (
-            entitlement.domain == domain
-            and entitlement.first_incarnation <= valid_from
-            and not revoked_incarnation
-        ):
-            raise WrongState(
-                f"key {key_id} has already been granted to {controller}", field="public_key"
-            )
     return facts_pb2.KeyGrant(
         controller=controller,
         domain=domain,
@@ -239,3 +231,31 @@ def build_key_grant(
         public_key=public_key,
         first_incarnation=valid_from,
     )
+
+
+def build_planned_grant(
+    proposal: Proposal, controller: str, domain: str, public_key: bytes
+) -> facts_pb2.KeyGrant:
+    """Builds the grant for a planned key change (`federation.writes.key_change`).
+
+    The new key replaces all earlier keys, including any that were granted but never used. Raises `WrongState` if the
+    controller is revoked, or has had this key before.
+    """
+    state, keys = proposal.state, proposal.state.keys
+    granted = keys.list_key_ids(controller, domain)
+    replaced = [
+        each for each in granted if not keys.is_revoked(controller, domain, each, state.authority)
+    ]
+    if not replaced:
+        raise WrongState(
+            f"{controller} is revoked, so it must be replaced",
+            next_step="use `souverixctl create token --replace` or `souverixctl federation register-child --replace`",
+        )
+    grant = build_key_grant(state, controller, domain, public_key, proposal.wall_ms)
+    if grant.key_id in granted:
+        raise WrongState(
+            f"key {grant.key_id} has already been granted to {controller}", field="public_key"
+        )
+    grant.replaced_key_ids.extend(replaced)
+    grant.endorsement.CopyFrom(proposal.endorse(controller, domain, public_key))
+    return grant

@@ -214,6 +214,28 @@ class Controller(Host):
         shutil.rmtree(credentials, ignore_errors=True)
         self.run("issue-user", self.admin, "--config", self.settings_file, "--out", credentials)
 
+    def change_key(self, *, by_bundle: bool = False) -> str:
+        """Performs a planned signing key change, and returns the new public key."""
+        public_key = self.ctl("federation change-key").out.strip()
+        self.grant_key(public_key)
+        if by_bundle:
+            assert isinstance(self.upstream, Controller)
+            self.upstream.send_bundle(self)
+        self._fleet.advance(seconds=JOIN_TIME_S)
+        return public_key
+
+    def grant_key(self, public_key: str, *genesis_options: object, code: int | None = 0) -> Output:
+        """Grants this controller's next key at its parent, or with the offline root key."""
+        command = f"federation change-key {self.id} --grant {public_key}"
+        if isinstance(self.upstream, Controller):
+            return self.upstream.ctl(command, code=code)
+        offline = self._fleet.offline_dir
+        genesis = offline / "last-genesis.bin"
+        files = ("--root-key", offline / "root-key.pem", "--previous", genesis, "--out", genesis)
+        arguments = ("genesis", "--grant", public_key, *files, *genesis_options)
+        run_command(souverix_controller, arguments, 0, {}, (offline / "passphrase").read_text())
+        return self.ctl(command, "--genesis", genesis, code=code)
+
     def back_up(self) -> Path:
         """Runs `souverixctl backup create`, and returns the backup file."""
         file = Path(tempfile.mkdtemp(prefix="backup-", dir=self._fleet.directory)) / "backup.age"

@@ -9,8 +9,8 @@ import pytest
 
 from controller.pki.signing import Ed25519Signer
 from souverix.trust.files import write_file
-from souverix.v1.signing_key_pb2 import RotateSigningKeyRequest
 from tests.fleet.fleet import ADMIN, JOIN_TIME_S, RECONNECT_TIME_S, Controller, Fleet
+from tests.fleet.replacement import rebuild
 from tests.fleet.replication import assert_log_verifies, create_policy, policies
 
 both_directions = pytest.mark.parametrize("upstream", [False, True], ids=["down", "up"])
@@ -25,9 +25,8 @@ def island(fleet: Fleet) -> Controller:
     return island
 
 
-def rotate(controller: Controller) -> str:
-    """Rotates a controller's signing key, and returns the new public key."""
-    return str(controller.api.RotateSigningKey(RotateSigningKeyRequest()).public_key.hex())
+def change_key(controller: Controller) -> str:
+    return controller.change_key(by_bundle=controller.name == "island")
 
 
 def assert_syncs(exporter: Controller, importer: Controller, *options: str) -> None:
@@ -45,39 +44,30 @@ def generate_key(path: Path) -> str:
     return key.public_key.hex()
 
 
-def grant_new_key(fleet: Fleet, controller: Controller) -> None:
-    path = controller.directory / "granted.pem"
-    fleet.root.ctl("federation grant-key", controller.id, generate_key(path))
-    controller.configure({"trust.signing_key": str(path)})
-    controller.restart()
-    fleet.advance(seconds=RECONNECT_TIME_S)
-
-
 @both_directions
-def test_bundles_can_be_lost_or_reordered_across_rotations(
+def test_a_new_bundle_replaces_those_of_former_keys(
     fleet: Fleet, island: Controller, upstream: bool
 ) -> None:
     exporter, importer = (island, fleet.root) if upstream else (fleet.root, island)
     delayed = []
     for _ in range(3):
         delayed += exporter.export_bundle(importer)
-        rotate(exporter)
+        change_key(exporter)
     exporter.restart()
     fleet.advance(seconds=JOIN_TIME_S)
 
     assert_syncs(exporter, importer)
     for bundle in reversed(delayed):
-        importer.ctl("bundle import", bundle)
+        assert "has been changed" in importer.ctl("bundle import", bundle, code=None).err
     assert_syncs(importer, exporter)
     assert_log_verifies(importer)
 
 
-def test_both_sides_can_rotate_before_the_first_bundle(fleet: Fleet) -> None:
-    rotate(fleet.root)
+def test_the_root_can_change_its_key_before_the_first_bundle(fleet: Fleet) -> None:
+    change_key(fleet.root)
     island = fleet.add_air_gapped_controller("island")
     for _ in range(2):
-        rotate(fleet.root)
-        rotate(island)
+        change_key(fleet.root)
     assert_syncs(fleet.root, island)
     assert_syncs(island, fleet.root)
 
@@ -91,7 +81,7 @@ def test_a_restored_importer_accepts_a_key_that_it_has_forgotten(
     snapshot = shutil.copytree(importer.data_dir, fleet.directory / "snapshot")
     importer.start()
     fleet.advance(seconds=JOIN_TIME_S)
-    rotate(exporter)
+    change_key(exporter)
     exporter.send_bundle(importer)
     importer.send_bundle(exporter)
 
@@ -100,43 +90,44 @@ def test_a_restored_importer_accepts_a_key_that_it_has_forgotten(
     shutil.copytree(snapshot, importer.data_dir)
     importer.start()
     fleet.advance(seconds=JOIN_TIME_S)
-    if not upstream:
-        # The zone first recovers its own lost events from the bundle, and asks for the import to be repeated.
-        bundle = exporter.export_bundle(importer, "--full")
-        assert "LOG_ROLLED_BACK" in importer.ctl("bundle import", *bundle, code=None).err
-        fleet.advance(seconds=RECONNECT_TIME_S)
+    # The importer first recovers its own lost events from the bundle, and asks for the import to be repeated.
+    assert "LOG_ROLLED_BACK" in exporter.send_bundle(importer, "--full", code=None).err
+    fleet.advance(seconds=RECONNECT_TIME_S)
     assert_syncs(exporter, importer, "--full")
 
 
 def test_the_root_key_can_be_rotated_between_signing_keys(fleet: Fleet, island: Controller) -> None:
     new_root, chain = fleet.directory / "root-2.pem", fleet.directory / "chain.bin"
     generate_key(new_root)
-    [genesis] = fleet.root.directory.rglob("*genesis.bin")
+    genesis = fleet.offline_dir / "last-genesis.bin"
     passphrase = (fleet.offline_dir / "passphrase").read_text()
     keys = ("--old-key", fleet.offline_dir / "root-key.pem", "--new-key", new_root)
-    rotate(fleet.root)
+    change_key(fleet.root)
     fleet.root.ctl("pki root rotate", "--genesis", genesis, *keys, "--out", chain, stdin=passphrase)
     fleet.root.ctl("pki root publish", chain)
-    rotate(fleet.root)
-    rotate(island)
+    public_key = fleet.root.ctl("federation change-key").out.strip()
+    fleet.root.grant_key(public_key, "--root-key", new_root, "--chain", chain)
+    change_key(island)
 
     assert_syncs(island, fleet.root)
     assert_syncs(fleet.root, island)
 
 
-def test_a_revoked_key_and_its_successors_are_rejected(fleet: Fleet, island: Controller) -> None:
-    fleet.root.ctl("federation revoke-controller", island.id, "--reason=stolen")
-    for _ in range(2):
-        bundle = island.export_bundle(fleet.root)
-        assert "is revoked" in fleet.root.ctl("bundle import", *bundle, code=None).err
-        rotate(island)
-
-    grant_new_key(fleet, island)
-    fleet.root.send_bundle(island)
-    fleet.advance(seconds=RECONNECT_TIME_S)
-    rotate(island)
-    fleet.advance(seconds=JOIN_TIME_S)
+def test_a_revocation_covers_a_grant_that_is_still_on_its_way(
+    fleet: Fleet, island: Controller
+) -> None:
+    island.grant_key(island.ctl("federation change-key").out.strip())
+    with_grant = fleet.root.export_bundle(island)
     assert_syncs(island, fleet.root)
+    fleet.root.ctl("federation revoke-controller", island.id, "--reason=stolen")
+
+    island.ctl("bundle import", *with_grant)
+
+    assert "is revoked" in island.send_bundle(fleet.root, code=None).err
+    assert (
+        "is revoked"
+        in island.grant_key(island.ctl("federation change-key").out.strip(), code=None).err
+    )
 
 
 def test_revoked_parent_proves_that_it_was_granted_a_new_key(fleet: Fleet) -> None:
@@ -145,19 +136,10 @@ def test_revoked_parent_proves_that_it_was_granted_a_new_key(fleet: Fleet) -> No
     old_bundle = region.export_bundle(island)
     island.ctl("bundle import", *old_bundle)
 
-    rotate(fleet.root)
+    change_key(fleet.root)
     fleet.root.ctl("federation revoke-controller", region.id, "--reason=stolen")
-    grant_new_key(fleet, region)
-    rotate(region)
+    rebuild(fleet, region)
+    change_key(region)
 
     assert_syncs(region, island)
     assert "is revoked" in island.ctl("bundle import", *old_bundle, code=None).err
-
-
-def test_offline_verification_accepts_an_earlier_key(fleet: Fleet, island: Controller) -> None:
-    earlier = rotate(island)
-    rotate(island)
-    [bundle] = island.export_bundle(fleet.root)
-    assert "valid" in island.ctl("bundle verify", bundle, "--exporter-key", earlier).out
-    wrong = island.ctl("bundle verify", bundle, "--exporter-key", rotate(fleet.root), code=None)
-    assert "BUNDLE_KEY_UNKNOWN" in wrong.err

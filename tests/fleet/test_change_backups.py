@@ -60,7 +60,7 @@ def test_each_membership_change_is_backed_up_once(
         (lambda: root.ctl("federation revoke-controller zone-control --reason stolen"), 1),
         (lambda: root.ctl("federation retire zone --reason closed --force --yes"), 1),
         (lambda: revoke(fleet, "eve"), 1),
-        (lambda: root.ctl("federation rotate-key"), 1),
+        (lambda: root.grant_key(root.ctl("federation change-key").out.strip()), 1),
         (lambda: create_policy(root, "global/ordinary"), 0),
     ):
         before = change_backups(directory)

@@ -78,7 +78,7 @@ def test_a_sibling_reveals_offline_zones_and_a_late_one_is_admitted(fleet: Fleet
     fleet.add_controller("sibling")
     backup = root.back_up()
     late, gone, stolen = map(fleet.add_controller, ("late", "gone", "stolen"))
-    late.ctl("federation rotate-key")
+    late.change_key()
     for step in ("start", "switch", "finish"):
         root.ctl("pki rotation", step, "late")
         fleet.advance(seconds=5)
@@ -161,7 +161,7 @@ def test_an_air_gapped_zone_presents_its_grant_in_a_bundle(
     create_policy(zone, "zone/before")
     zone.send_bundle(root)
     root.send_bundle(zone)
-    zone.ctl("federation rotate-key")
+    zone.change_key(by_bundle=True)
     root.restore(backup)
     key = fleet.ctl("bundle", "new-key", tmp_path / "key.pem").out.strip()
     root.configure({"trust.bundle_key": str(tmp_path / "key.pem")})
@@ -201,7 +201,7 @@ def test_an_air_gapped_zone_without_its_grant_asks_for_a_bundle_or_a_new_join(
 
 def test_a_bundle_with_an_unverifiable_grant_asks_for_a_new_join(fleet: Fleet) -> None:
     root, backup = fleet.root, fleet.root.back_up()
-    root.ctl("federation rotate-key")
+    root.change_key()
     zone = fleet.add_air_gapped_controller("zone")
     root.send_bundle(zone)
     root.restore(backup)

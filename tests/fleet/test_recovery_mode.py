@@ -552,12 +552,13 @@ def test_root_with_no_known_children_rotates_the_key_shared_with_a_forgotten_chi
     assert domain_key(root) in keys_of(newcomer) - keys_of(forgotten)
 
 
-def test_the_signing_key_is_rotated_only_after_recovery(fleet: Fleet) -> None:
+def test_the_signing_key_is_changed_only_after_recovery(fleet: Fleet) -> None:
     root = fleet.root
     fleet.add_controller("zone")
     root.restore(root.back_up())
 
-    assert "recovery mode" in root.ctl("federation rotate-key", code=REJECTED).err
+    public_key = root.ctl("federation change-key").out.strip()
+    assert "recovery mode" in root.grant_key(public_key, code=None).err
 
     root.confirm_membership()
-    root.ctl("federation rotate-key")
+    root.change_key()

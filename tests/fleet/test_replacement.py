@@ -115,7 +115,7 @@ def test_a_zone_in_a_region_is_rebuilt_twice_after_rotations(fleet: Fleet) -> No
     # The second host is lost in the middle of a CA rotation.
     for name, steps in (("first", ("start", "switch", "finish")), ("second", ("start",))):
         for controller in (region, zone):
-            controller.ctl("federation rotate-key")
+            controller.change_key()
         for step in steps:
             region.ctl("pki rotation", step, "zone")
             fleet.advance(seconds=5)
@@ -160,7 +160,7 @@ def test_a_rebuilt_region_keeps_its_zones(fleet: Fleet) -> None:
 def test_an_air_gapped_zone_is_rebuilt_with_files(fleet: Fleet) -> None:
     root, island = fleet.root, fleet.add_air_gapped_controller("island")
     root.send_bundle(island)
-    island.ctl("federation rotate-key")
+    island.change_key(by_bundle=True)
     create_policy(island, "island/before")
     island.send_bundle(root)
     [first_request] = fleet.directory.glob("join-*/request")
@@ -201,9 +201,9 @@ def test_an_air_gapped_zone_is_rebuilt_from_a_rebuilt_region(fleet: Fleet) -> No
     assert policies(island, "island").keys() == {"before"}
 
 
-def test_an_encrypted_token_survives_a_signing_key_rotation(fleet: Fleet) -> None:
+def test_an_encrypted_token_survives_a_signing_key_change(fleet: Fleet) -> None:
     token = fleet.root.create_token("--child", "zone")
-    fleet.root.ctl("federation rotate-key")
+    fleet.root.change_key()
 
     Controller(fleet, "zone", fleet.root).install("join", token)
 

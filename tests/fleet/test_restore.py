@@ -146,7 +146,7 @@ def test_a_lost_controller_is_restored_on_an_empty_host(fleet: Fleet, tmp_path: 
     blob = zone.node("edge-1").inventory.blobs[0]
     create_policy(zone, "zone/before-backup")
     with continuous_writes(zone, interval_s=0) as written:
-        zone.ctl("federation rotate-key")
+        zone.grant_key(zone.ctl("federation change-key").out.strip())
         backed_up = {"before-backup", *written}
         zone.ctl("backup create --out", backup)
     create_policy(zone, "zone/after-backup", durable_at="global")

@@ -13,6 +13,7 @@ import pytest
 from controller.config.file import load_config
 from controller.fleet.declared_secrets import iter_subject_secrets
 from controller.pki.key_store import KeyStore
+from controller.pki.signing_keys import SigningKeys
 from souverix.cli.exit_codes import ExitCode
 from souverix.trust.documents import sha256_digest
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
@@ -218,7 +219,7 @@ def lose_secret_keys(fleet: Fleet, zone: Controller) -> None:
     zone.stop()
     store = KeyStore(zone.data_dir)
     seeds = [name for name in store.shared.entries if name.startswith("secret-seed/")]
-    store.replace(store.shared.with_changes(store.shared.signing_keys[-1], dict.fromkeys(seeds)))
+    store.replace(store.shared.with_changes(SigningKeys(store).current, dict.fromkeys(seeds)))
     zone.start()
     fleet.advance(seconds=35)
 

@@ -159,7 +159,7 @@ def test_recovered_controller_revocation_invalidates_the_attackers_writes(
     assert policies(root, "stolen").keys() == {"legitimate"}
 
 
-def test_certificate_revocations_are_recovered_after_a_key_rotation_and_a_second_restore(
+def test_certificate_revocations_are_recovered_after_a_key_change_and_a_second_restore(
     fleet: Fleet,
 ) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
@@ -167,7 +167,7 @@ def test_certificate_revocations_are_recovered_after_a_key_rotation_and_a_second
     enroll_user(fleet, zone, "bob")
     enroll_user(fleet, root, "carol")
     node = fleet.add_node("edge-1", zone)
-    root.ctl("federation rotate-key")
+    root.change_key()
     backup = root.back_up()
     fleet.partition(zone)
     root.ctl("pki revoke --domain zone --reason lost --certificate", fleet.credentials_of("bob"))

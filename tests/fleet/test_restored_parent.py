@@ -1,4 +1,4 @@
-"""A parent recovers events from its children after a lost key rotation, a log rollback or a second restore."""
+"""A parent recovers events from its children after a lost key change, a log rollback or a second restore."""
 
 from __future__ import annotations
 
@@ -17,11 +17,7 @@ from tests.fleet.replication import (
     take_snapshot,
 )
 
-ADVICE = "a backup from after the rotation"
-
-
-def rotate(controller: Controller) -> None:
-    controller.ctl("federation rotate-key")
+ADVICE = "a backup from after the key change"
 
 
 def restore_with_keys(fleet: Fleet, controller: Controller, backup: Path) -> None:
@@ -66,32 +62,29 @@ def assert_converged(parent: Controller, peers: list[Controller], *expected: str
 
 
 @pytest.mark.parametrize("level", ["root", "region"])
-def test_a_parent_with_its_keys_recovers_from_a_backup_before_two_rotations(
+def test_a_parent_with_its_keys_recovers_from_a_backup_before_two_key_changes(
     fleet: Fleet, level: str
 ) -> None:
     parent = fleet.root if level == "root" else fleet.add_controller("region", level="regional")
     zones = [fleet.add_controller(f"knows-{count}", parent) for count in range(3)]
     backup = parent.back_up()
-    if level == "region":
-        fleet.partition(parent)
     for zone in zones[:2]:
         zone.stop()
-        rotate(parent)
+        parent.change_key()
         fleet.advance(seconds=JOIN_TIME_S)
     create_policy(parent, f"{parent.name}/lost")
     fleet.advance(seconds=JOIN_TIME_S)
     zones[2].stop()
 
     restore_with_keys(fleet, parent, backup)
+    fleet.advance(seconds=RECONNECT_TIME_S)
     create_policy(parent, f"{parent.name}/new")
     for zone in zones:
         zone.start()
         fleet.advance(seconds=JOIN_TIME_S)
         assert "new" in policies(zone, parent.name)
     parent.confirm_membership()
-    rotate(parent)
-    if level == "region":
-        fleet.heal(parent)
+    parent.change_key()
     create_policy(parent, f"{parent.name}/last")
     fleet.advance(seconds=RECONNECT_TIME_S)
 
@@ -99,15 +92,16 @@ def test_a_parent_with_its_keys_recovers_from_a_backup_before_two_rotations(
 
 
 @pytest.mark.parametrize("is_delivered", [True, False])
-def test_root_recovers_a_lost_key_rotation_from_bundles(fleet: Fleet, is_delivered: bool) -> None:
+def test_root_recovers_a_lost_key_change_from_bundles(fleet: Fleet, is_delivered: bool) -> None:
     root, island = fleet.root, fleet.add_air_gapped_controller("island")
     backup = root.back_up()
-    rotate(root)
+    root.change_key()
     create_policy(root, "global/lost")
     if is_delivered:
         root.send_bundle(island)
 
     restore_with_keys(fleet, root, backup)
+    fleet.advance(seconds=JOIN_TIME_S)
     create_policy(root, "global/new")
     root.send_bundle(island)
     exchange(fleet, root, island)
@@ -115,18 +109,14 @@ def test_root_recovers_a_lost_key_rotation_from_bundles(fleet: Fleet, is_deliver
     assert_converged(root, [island], "new", *["lost"] * is_delivered)
 
 
-@pytest.mark.parametrize("has_used_key", [True, False])
-def test_a_root_without_its_key_asks_for_a_later_backup_and_recovers_from_it(
-    fleet: Fleet, has_used_key: bool
-) -> None:
+def test_a_root_without_its_key_asks_for_a_later_backup_and_recovers_from_it(fleet: Fleet) -> None:
     root = fleet.root
     informed, uninformed = fleet.add_controller("informed"), fleet.add_controller("uninformed")
     early = root.back_up()
     uninformed.stop()
-    rotate(root)
+    root.change_key()
     late = root.back_up()
-    if has_used_key:
-        create_policy(root, "global/lost")
+    create_policy(root, "global/lost")
     fleet.advance(seconds=JOIN_TIME_S)
     informed.stop()
 
@@ -135,16 +125,14 @@ def test_a_root_without_its_key_asks_for_a_later_backup_and_recovers_from_it(
     for zone in (uninformed, informed):
         zone.start()
         fleet.advance(seconds=JOIN_TIME_S)
-    assert ADVICE in (
-        root.log if has_used_key else root.ctl("create policy global/p --yes", code=4).err
-    )
+    assert ADVICE in root.log
     assert "old-key" not in policies(informed, "global")
 
     root.restore(late)
     create_policy(root, "global/new")
     fleet.advance(seconds=2 * RECONNECT_TIME_S)
 
-    assert_converged(root, [informed, uninformed], "new", *["lost"] * has_used_key)
+    assert_converged(root, [informed, uninformed], "new", "lost")
 
 
 def test_bundle_sync_requests_a_newer_backup_and_succeeds_after_its_restore(fleet: Fleet) -> None:
@@ -154,7 +142,7 @@ def test_bundle_sync_requests_a_newer_backup_and_succeeds_after_its_restore(flee
         fleet.add_air_gapped_controller("uninformed"),
     )
     early = root.back_up()
-    rotate(root)
+    root.change_key()
     late = root.back_up()
     create_policy(root, "global/lost")
     root.send_bundle(informed)

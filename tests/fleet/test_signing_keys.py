@@ -1,21 +1,19 @@
-"""A running controller's signing key is rotated, or revoked after a compromise."""
+"""A running controller's signing key is changed, or revoked after a compromise."""
 
 from __future__ import annotations
 
 from datetime import UTC, datetime
-from pathlib import Path
 
+import pytest
 from grpc import StatusCode
 
-from controller.config.file import load_config
-from controller.pki.credentials import load_signer
-from controller.pki.signing import Ed25519Signer
 from federation.events.incarnations import is_valid_generation
 from souverix.v1 import (
     controller_pb2,
     signing_key_pb2,
 )
-from tests.fleet.fleet import Fleet
+from tests.fleet.fleet import RECONNECT_TIME_S, Fleet
+from tests.fleet.replacement import rebuild
 from tests.fleet.replication import (
     audit_entries,
     continuous_writes,
@@ -27,54 +25,61 @@ from tests.fleet.replication import (
 )
 
 
-def test_key_rotation_under_load_neither_rejects_nor_loses_writes(fleet: Fleet) -> None:
+def test_key_change_under_load_neither_rejects_nor_loses_writes(fleet: Fleet) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
-    key_ids = [load_signer(load_config(zone.settings_file)).key_id]
 
     with continuous_writes(zone, interval_s=0) as written:
-        for _ in range(3):
-            rotation = zone.api.RotateSigningKey(signing_key_pb2.RotateSigningKeyRequest())
-            assert rotation.old_key_id == key_ids[-1]
-            key_ids.append(rotation.key_id)
-            create_policy(zone, f"zone/key-{len(key_ids)}")
+        for number in (2, 3, 4):
+            zone.grant_key(zone.ctl("federation change-key").out.strip())
+            create_policy(zone, f"zone/key-{number}", durable_at="global")
     fleet.advance(seconds=3)
 
-    assert len(set(key_ids)) == 4
     assert policies(root, "zone") == written | {"key-2": "v1", "key-3": "v1", "key-4": "v1"}
     streams = root.api.ListStreams(controller_pb2.ListStreamsRequest(domain="zone")).streams
     assert all(stream.received == stream.applied for stream in streams)
-    assert audit_entries(zone, "key.rotated")
+    assert len(audit_entries(zone, "key.retired")) == 3
+    assert incarnation(zone) == "1"
 
 
-def test_a_key_file_with_the_suffix_next_becomes_the_signing_key(
-    fleet: Fleet, tmp_path: Path
+def test_a_zone_administrator_cannot_grant_the_zones_key(fleet: Fleet) -> None:
+    zone = fleet.add_controller("zone")
+    user = fleet.add_user("zoe", "domain-admin", "zone")
+    public_key = zone.ctl("federation change-key", user=user).out.strip()
+    for controller in (zone, fleet.root):
+        controller.ctl(f"federation change-key {zone.id} --grant {public_key}", user=user, code=5)
+
+
+@pytest.mark.parametrize("has_next_key", [True, False])
+def test_a_zone_loses_no_write_when_a_backup_from_before_the_change_is_restored(
+    fleet: Fleet, has_next_key: bool
 ) -> None:
-    key_file = tmp_path / "zone.pem"
-    zone = fleet.add_controller("zone", settings={"trust.signing_key": str(key_file)})
-    old_key, new_key = (
-        load_signer(load_config(zone.settings_file)).current,
-        Ed25519Signer.generate(),
-    )
-    old_key.save(key_file)
+    root, zone = fleet.root, fleet.add_controller("zone")
+    if has_next_key:
+        zone.ctl("federation change-key")
+    backup = zone.back_up()
+    create_policy(zone, "zone/old-key")
+    zone.change_key()
+    create_policy(zone, "zone/new-key", durable_at="global")
 
-    new_key.save(tmp_path / "zone.pem.next")
-    fleet.advance(seconds=10)
+    fleet.partition(zone)
+    zone.restore(backup)
+    create_policy(zone, "zone/restored")
+    fleet.heal(zone)
+    fleet.advance(seconds=2 * RECONNECT_TIME_S)
+    if not has_next_key:
+        assert "restored" not in policies(root, "zone")
+        [item] = zone.attention("SIGNING_KEY_INACTIVE")
+        assert "change-key" in item.cause
+        zone.change_key()
+        fleet.advance(seconds=2 * RECONNECT_TIME_S)
 
-    dry_run = signing_key_pb2.RotateSigningKeyRequest(validate_only=True)
-    assert zone.api.RotateSigningKey(dry_run).old_key_id == new_key.key_id
-    assert key_file.read_bytes() == old_key.pem
-    create_policy(zone, "zone/sip", durable_at="global")
-    assert policies(fleet.root, "zone") == {"sip": "v1"}
+    create_policy(zone, "zone/last", durable_at="global")
+    for controller in (root, zone):
+        assert policies(controller, "zone").keys() == {"old-key", "new-key", "restored", "last"}
 
 
-def test_a_compromised_zone_is_revoked_and_continues_with_a_new_key(
-    fleet: Fleet, tmp_path: Path
-) -> None:
-    key_file = tmp_path / "zone.pem"
-    root, zone = (
-        fleet.root,
-        fleet.add_controller("zone", settings={"trust.signing_key": str(key_file)}),
-    )
+def test_a_compromised_zone_is_revoked_and_continues_with_a_new_key(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
     create_policy(zone, "zone/sip", "honest")
     fleet.advance(seconds=3)
     compromised_at = datetime.now(UTC)
@@ -98,13 +103,11 @@ def test_a_compromised_zone_is_revoked_and_continues_with_a_new_key(
     with rejected(StatusCode.FAILED_PRECONDITION, "SIGNING_KEY_NOT_ACTIVE"):
         update_policy(zone, "zone/sip", "too-early")
 
-    public_key = zone.run("keygen", "--out", key_file).out.strip()
-    root.ctl("federation grant-key", zone.id, public_key)
-    fleet.advance(seconds=20)
+    rebuild(fleet, zone)
     update_policy(zone, "zone/sip", "recovered")
     fleet.advance(seconds=3)
     assert policies(root, "zone") == {"sip": "recovered"}
     assert incarnation(zone) > "1"
     assert is_valid_generation(incarnation(zone))
     assert audit_entries(root, "RevokeController")
-    assert audit_entries(root, "GrantSigningKey")
+    assert audit_entries(root, "controller.replaced")

@@ -1,4 +1,4 @@
-"""Verification summaries follow the rotation and revocation of their signer's key."""
+"""Verification summaries follow the change and revocation of their signer's key."""
 
 from __future__ import annotations
 
@@ -28,21 +28,23 @@ def zone(fleet: Fleet, region: Controller) -> Controller:
 
 
 @pytest.fixture
-def summaries(fleet: Fleet, region: Controller) -> dict[str, artifact_pb2.SignedEnvelope]:
-    """Two summaries of the region: one signed with its granted key, and one after a rotation."""
+def summaries(
+    fleet: Fleet, region: Controller, zone: Controller
+) -> dict[str, artifact_pb2.SignedEnvelope]:
+    """Two summaries of the region: from before and after a key change. The zone has already accepted the first."""
     builder = CryptoSigner.generate_ed25519()
     policy = artifact_pb2.SupplyPolicy(name="domains/region/supply-policy")
     policy.spec.signers.append(trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
     region.api.UpdateSupplyPolicy(artifact_pb2.UpdateSupplyPolicyRequest(policy=policy))
     evidence = enveloped(builder, provenance(DIGEST))
-    granted = verify(region, "granted", evidence).summary
-    region.ctl("federation rotate-key")
-    rotated = verify(region, "rotated", evidence).summary
+    old = artifact_pb2.SignedEnvelope(document=verify(region, "a", evidence).summary)
     fleet.advance(seconds=RECONNECT_TIME_S)
-    return {
-        "granted": artifact_pb2.SignedEnvelope(document=granted),
-        "rotated": artifact_pb2.SignedEnvelope(document=rotated),
-    }
+    assert verify(zone, "earlier", old).state == VERIFIED
+    fleet.advance(seconds=1)
+    region.change_key()
+    request = artifact_pb2.GetArtifactRequest(name="domains/region/artifacts/a")
+    new = region.api.GetArtifact(request).artifact.verdict.summary
+    return {"old": old, "new": artifact_pb2.SignedEnvelope(document=new)}
 
 
 def verify(
@@ -56,17 +58,19 @@ def verify(
     return artifact.verdict
 
 
-def test_summaries_from_before_and_after_a_rotation_are_accepted(
+def test_a_former_key_verifies_no_new_artifact(
     zone: Controller, summaries: dict[str, artifact_pb2.SignedEnvelope]
 ) -> None:
-    for name, summary in summaries.items():
-        assert verify(zone, name, summary).state == VERIFIED, name
+    earlier = artifact_pb2.GetArtifactRequest(name="domains/zone/artifacts/earlier")
+    assert zone.api.GetArtifact(earlier).artifact.verdict.state == VERIFIED
+    assert verify(zone, "old", summaries["old"]).state == UNVERIFIABLE
+    assert verify(zone, "new", summaries["new"]).state == VERIFIED
 
 
 def test_a_revocation_invalidates_new_and_already_accepted_summaries(
     fleet: Fleet, zone: Controller, summaries: dict[str, artifact_pb2.SignedEnvelope]
 ) -> None:
-    assert verify(zone, "accepted", summaries["granted"]).state == VERIFIED
+    assert verify(zone, "accepted", summaries["new"]).state == VERIFIED
 
     fleet.root.ctl("federation revoke-controller region-control --reason=stolen")
     fleet.advance(seconds=RECONNECT_TIME_S)

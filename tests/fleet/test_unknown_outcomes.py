@@ -9,14 +9,14 @@ import grpc
 import pytest
 
 from controller.eventlog.errors import LogUnavailable
-from controller.pki.key_sharing import KeySharing
+from controller.features.peers.signing_keys import SigningKeyService
 from controller.replica.writes import WriteCall, Writer
 from controller.sync.bundle.importer import BundleImporter
 from souverix.cli.exit_codes import ExitCode
 from souverix.dial.status import get_error_reason
 from souverix.v1.command_pb2 import ListCommandsRequest
 from souverix.v1.node_pb2 import BatchCreateNodesRequest, CreateNodeRequest
-from souverix.v1.signing_key_pb2 import RotateSigningKeyRequest
+from souverix.v1.signing_key_pb2 import PrepareSigningKeyRequest
 from tests.fleet.console import console_page
 from tests.fleet.fleet import ROOT, Fleet
 
@@ -46,9 +46,9 @@ def test_outcome_is_unknown_if_a_batch_fails_in_its_second_domain(fleet: Fleet) 
     assert (reason, fleet.root.node_ids()) == ("OUTCOME_UNKNOWN", ["in-global"])
 
 
-def test_outcome_is_unknown_if_key_rotation_fails_after_committing(fleet: Fleet) -> None:
-    with patch.object(KeySharing, "reconcile", side_effect=LogUnavailable("no quorum")):
-        reason = failure_reason(fleet.root.api.RotateSigningKey, RotateSigningKeyRequest())
+def test_outcome_is_unknown_if_a_key_change_fails_after_storing_the_key(fleet: Fleet) -> None:
+    with patch.object(SigningKeyService, "_audit_key", side_effect=LogUnavailable("no quorum")):
+        reason = failure_reason(fleet.root.api.PrepareSigningKey, PrepareSigningKeyRequest())
 
     assert reason == "OUTCOME_UNKNOWN"
 

@@ -10,6 +10,7 @@ import pytest
 from souverix.v1 import (
     attention_pb2,
     policy_pb2,
+    signing_key_pb2,
 )
 from tests.process.ctl import Ctl, run_controller
 from tests.process.policy_load import PolicyLoad, all_policies
@@ -38,7 +39,13 @@ def test_an_embedded_etcd_is_backed_up_under_load_and_restored_on_an_empty_host(
         ctl = Ctl.at(federation, "zone")
         with PolicyLoad(federation, "zone") as load:
             wait_until(lambda: load.acknowledged, "a write before the backup")
-            ctl("federation", "rotate-key")
+            with federation.client("zone") as child, federation.client("global") as parent:
+                key = child.call(signing_key_pb2.PrepareSigningKeyRequest())
+                parent.call(
+                    signing_key_pb2.GrantSigningKeyRequest(
+                        controller=key.controller, public_key=key.public_key
+                    )
+                )
             backed_up = set(load.acknowledged)
             ctl("backup", "create", "--out", str(backups))
         assert not load.refusals

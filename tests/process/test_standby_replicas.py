@@ -10,6 +10,10 @@ import pytest
 
 from controller.config.file import load_config
 from controller.pki.credentials import load_signer
+from controller.pki.signing import Ed25519Signer
+from controller.replica.genesis import create_later_genesis
+from souverix.formats.bundle.root_chain import read_genesis
+from souverix.trust.keys import read_signing_key
 from souverix.v1 import (
     controller_pb2,
     policy_pb2,
@@ -54,22 +58,36 @@ def test_the_leader_lists_the_controllers_when_a_standby_is_asked(
     assert "lease holder r1@" in ctl("federation", "status", *standby).out
 
 
-def test_every_replica_can_take_over_after_a_key_rotation_even_if_it_was_down(
+def test_every_replica_can_take_over_after_a_key_change_even_if_it_was_down(
     federation: LocalFederation,
 ) -> None:
     federation.install("global", 3)
     key_id = load_signer(load_config(federation.config_path("global"))).key_id
+    offline = federation.directory / "offline"
+    passphrase = (offline / "passphrase").read_bytes().strip()
+    root_key = Ed25519Signer(read_signing_key((offline / "root-key.pem").read_bytes(), passphrase))
+    genesis = read_genesis((offline / "last-genesis.bin").read_bytes())
 
     for leader in (1, 2, 3):
         if leader == 3:
             federation.start_controller("global", 3)
         with federation.client("global") as client:
-            rotation = client.call(signing_key_pb2.RotateSigningKeyRequest())
+            key = client.call(signing_key_pb2.PrepareSigningKeyRequest())
+            genesis = create_later_genesis(
+                root_key, key.public_key, [genesis], 0, revokes_former_keys=False
+            )
+            client.call(
+                signing_key_pb2.GrantSigningKeyRequest(
+                    controller=key.controller,
+                    public_key=key.public_key,
+                    genesis=genesis.SerializeToString(),
+                )
+            )
             client.call(
                 policy_pb2.CreatePolicyRequest(
                     domain="global", policy_id=f"by-r{leader}", spec={"version": "v1"}
                 )
             )
-        assert rotation.old_key_id == key_id
-        key_id = rotation.key_id
+        assert key.old_key_id == key_id
+        key_id = key.key_id
         federation.processes[f"global/r{leader}"].stop()

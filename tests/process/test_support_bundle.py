@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from controller.pki.key_store import KeyStore
+from controller.pki.signing_keys import SigningKeys
 from souverix.diagnosis.logs import MAX_LOG_BYTES
 from souverix.trust.identity import Kind
 from tests import forked_programs
@@ -102,7 +103,7 @@ def test_controller_bundle_contains_no_secrets(federation: LocalFederation, tmp_
     garden.plant_key(certificates.authority(ROOT) / "ca-key.pem")
     if federation.setup is Setup.JOIN:
         store = KeyStore(federation.data_dir(ROOT))
-        garden.plant_key(garden.file(store.shared.signing_keys[-1].pem.decode()))
+        garden.plant_key(garden.file(SigningKeys(store).current.pem.decode()))
         garden.plant_key(store.tls_files.key)
     else:
         garden.plant_key(federation.signing_key(ROOT))

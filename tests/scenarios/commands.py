@@ -279,9 +279,9 @@ class Commands:
 
     # Keys, and runs without effect.
 
-    def rotate_key(self, at: str) -> None:
-        """`rotate-key zone-a1`: a controller changes its signing key."""
-        self._controllers[at].rotate_key()
+    def change_key(self, at: str) -> None:
+        """`change-key zone-a1`: a controller receives the grant for its next key, and retires the old one."""
+        self._controllers[at].change_key(self._controllers[self._parents[at]])
 
     def new_key(self, at: str) -> None:
         """`new-key zone-a1`: a controller gets a signing key that no other controller knows."""

@@ -16,7 +16,7 @@ from federation.state.applied import AppliedCommit
 #: The aspects that determine whom a controller trusts, mapped to the collections that contain them.
 MEMBERSHIP_ASPECTS: Final[dict[Aspect, str]] = {
     aspects.KEY_GRANT: "controllers",
-    aspects.KEY_SUCCESSION: "controllers",
+    aspects.KEY_RETIREMENT: "controllers",
     aspects.STREAM_SEALED: "controllers",
     aspects.RETIREMENT: "domains",
     aspects.CERTIFICATE_AUTHORITY: "domains",

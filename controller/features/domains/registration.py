@@ -1,7 +1,8 @@
 """RegisterChild: adds a child controller whose keys were created elsewhere, for example with an offline CA.
 
 Configuration management tools may repeat this RPC for years with the original files. A repeated request therefore never
-changes the child's recorded state: it does not grant a key, replace a CA or reset a setting.
+changes the child's recorded state: it does not grant a key, replace a CA or reset a setting. With `replace`, only
+a key that the child has never had causes a replacement, so that request is also safe to repeat.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from controller.features.domains.api import (
     require_unused_domain_id,
 )
 from controller.features.domains.governance import check_sync, write_domain
+from controller.fleet.replacement import has_used_keys, write_replacement
 from controller.fleet.trust import DomainTrust, read_domain_trust, trust_key, trust_on_path
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_id, check_text
@@ -27,7 +29,8 @@ from controller.replica.children import DOMAIN_KINDS, build_child_declaration, i
 from controller.replica.node_rules import NEW_ID_HINT, OPERATE, check_autonomy
 from controller.replica.writes import WriteContext
 from controller.rpc.services import ServicePart
-from federation.errors import AlreadyExists, InvalidField, WrongState
+from controller.scheduling.steady_clock import utc_now
+from federation.errors import AlreadyExists, InvalidField, NotFound, WrongState
 from federation.events.chain import compute_key_id
 from federation.state.state import FederationState
 from federation.writes.domains import DomainDeclaration, declare_child
@@ -40,8 +43,11 @@ from souverix.trust.certificates import (
     parse_der,
 )
 from souverix.trust.errors import TrustError
+from souverix.trust.generations import get_generation, highest_generation, next_generation
 from souverix.trust.identity import Kind
 from souverix.v1 import domain_pb2
+
+_REPLACE_HINT = "to replace the controller, pass --replace with a new key and a new CA"
 
 
 class ChildRegistration(ServicePart):
@@ -61,11 +67,22 @@ class ChildRegistration(ServicePart):
         domain, parent = child.domain, child.spec.parent
         ca = _parse_ca(request.ca_certificate, domain) if request.ca_certificate else None
         if not self._is_registered(child):
+            if request.replace:
+                raise NotFound(
+                    f"{parent} has no child {domain} with the controller {child.controller}",
+                    domain=domain,
+                )
             # Also check before forwarding, because an upstream controller knows more IDs than the parent.
             self._check_ids_are_free(child)
 
         def decide(context: WriteContext) -> None:
             if self._is_registered(child):
+                if request.replace and not has_used_keys(
+                    context.proposal, domain, child.public_key, None
+                ):
+                    caller.require_restore_proof("replace a child controller")
+                    self._replace(context, child, ca, request.reason)
+                    return
                 self._check_matches_registration(child, request)
             else:
                 caller.require_restore_proof("register a child controller")
@@ -112,26 +129,49 @@ class ChildRegistration(ServicePart):
             raise InvalidField("master_of_record", "must be the child or an upstream controller")
         declare_child(context.write, child, (), table.get_term(parent), context.proposal.wall_ms)
 
+    def _replace(
+        self,
+        context: WriteContext,
+        child: DomainDeclaration,
+        ca: x509.Certificate | None,
+        reason: str,
+    ) -> None:
+        """Validates a registered child's new CA, and adds the replacement of its keys to the pending write."""
+        proposal, domain, key = context.proposal, child.domain, child.public_key
+        trust = read_domain_trust(proposal, domain)
+        if ca is not None:
+            self._verify_ca(ca, child)
+        if trust is not None:
+            if ca is None or has_used_keys(proposal, domain, key, ca):
+                raise InvalidField("ca_certificate", "must be a CA with a new key")
+            now = utc_now()
+            if get_generation(ca) <= highest_generation(trust.known_cas, now):
+                raise InvalidField(
+                    "ca_certificate",
+                    "must have a higher generation than the old CA, so that clients reject the old host; "
+                    f"issue it with --generation {next_generation(trust.known_cas, now)}",
+                )
+        write_replacement(
+            context.write, proposal, domain, key, ca, rotation_id=compute_key_id(key), reason=reason
+        )
+
     def _check_matches_registration(
         self, child: DomainDeclaration, request: domain_pb2.RegisterChildRequest
     ) -> None:
-        """Checks that a request describes the registered child. A key that has since been rotated still matches."""
+        """Checks that a request describes the registered child. A key that has since been changed still matches."""
         state, domain, controller = self._state, child.domain, child.controller
         entitlements = state.keys.entitlements(controller, compute_key_id(child.public_key))
         incarnations = [grant.first_incarnation for grant in entitlements if grant.domain == domain]
-        grant_key_hint = (
-            f"to grant a new key, run `souverixctl federation grant-key {controller} KEY`"
-        )
         if not incarnations:
             raise AlreadyExists(
                 f"{controller} is already registered with a different public key",
                 domain=domain,
-                next_step=grant_key_hint,
+                next_step=_REPLACE_HINT,
             )
         revoked_incarnation = state.validity.restrictions.revoked_incarnation(controller)
         if revoked_incarnation and max(incarnations) <= revoked_incarnation:
             raise WrongState(
-                f"this key of {controller} was revoked", domain=domain, next_step=grant_key_hint
+                f"this key of {controller} was revoked", domain=domain, next_step=_REPLACE_HINT
             )
         record = state.authority.records[domain]
         if request.level and request.level != record.level:

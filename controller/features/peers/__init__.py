@@ -9,7 +9,7 @@ from controller.features.peers.bundles import BundleMethods
 from controller.features.peers.child_mismatches import ChildMismatchRecorder
 from controller.features.peers.controller_list import ControllerList
 from controller.features.peers.event_log.api import EventLogMethods
-from controller.features.peers.key_rotation import KeyRotation
+from controller.features.peers.key_change import KeyChangeReconciler
 from controller.features.peers.peer_links import PeerLinkRecorder
 from controller.features.peers.pruned_values import PrunedValueReconciler
 from controller.features.peers.reconciler import FederationReconciler
@@ -43,8 +43,7 @@ def install(host: Host) -> None:
     host.run_always(
         PositionRecorder(host.config, replica.state, replica.changes, replica.wait_until_replayed)
     )
-    rotation = KeyRotation(replica)
-    host.run_on_leader(rotation, needs_signing_key=False)
+    host.run_on_leader(KeyChangeReconciler(replica), needs_signing_key=False)
     host.run_on_leader(FederationReconciler(replica, links.get_latest_clock_ms))
     host.run_on_leader(RecoveryReconciler(replica))
     host.run_on_leader(PrunedValueReconciler(replica))
@@ -83,7 +82,7 @@ def install(host: Host) -> None:
         MembershipConfirmation(replica, links),
         VerificationMethods(replica, links),
     )
-    host.serve(signing_key_pb2, SigningKeyService(replica, rotation))
+    host.serve(signing_key_pb2, SigningKeyService(replica))
 
 
 def _install_sync(host: Host) -> None:

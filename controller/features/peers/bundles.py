@@ -136,7 +136,7 @@ class BundleMethods(ServicePart):
             await asyncio.to_thread(self._directory.mkdir, parents=True, exist_ok=True)
             await asyncio.to_thread(_check_disk_space, self._directory, options.payloads.size_bytes)
             replica, stores = self._replica, (self._blobs, self._payloads)
-            # The key must match the endorsements in the manifest, even if it is rotated during the export.
+            # The key must match the endorsements in the manifest, even if it changes during the export.
             export = open_exporter(
                 replica, *stores, replica.signer.current, options, self._directory
             )

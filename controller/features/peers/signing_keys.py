@@ -1,24 +1,24 @@
 """SigningKeyService: manages the keys with which controllers sign events.
 
-The service rotates this controller's key, grants and revokes the keys of downstream controllers, and publishes root key
-successions. It never needs a root private key.
+The service prepares this controller's next key, grants and revokes the keys of downstream controllers, and publishes
+root key successions. It never needs a root private key.
 """
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 
 from controller.auth.caller import Caller
 from controller.auth.methods import method_for_request
 from controller.auth.scope import UNKNOWN_DOMAIN, find_root_domain
-from controller.features.peers.key_rotation import KeyRotation
+from controller.errors.exceptions import partial_write
+from controller.features.peers.key_change import store_genesis
+from controller.fleet.audit.entries import write_audit
 from controller.fleet.recovery import require_not_recovering
 from controller.fleet.state_view import StateView
 from controller.fleet.twin.fields import check_id, check_text
 from controller.pki.root_of_trust import succession_key
-from controller.pki.signing import Ed25519Signer, check_public_key
-from controller.replica.replica import Replica
+from controller.pki.signing import check_public_key
 from controller.replica.retention import get_effective_retention
 from controller.replica.writes import WriteContext
 from controller.rpc.services import ServicePart
@@ -28,6 +28,7 @@ from federation.errors import InvalidField, InvalidWrite, WrongState
 from federation.events.aspects import KEY_GRANT, STREAM_SEALED
 from federation.events.chain import compute_key_id
 from federation.events.identifiers import StreamId
+from federation.rules.keys import KEY_SUPERSEDED, KEY_UNKNOWN
 from federation.rules.root_succession import (
     InvalidRootChain,
     RootChain,
@@ -35,16 +36,19 @@ from federation.rules.root_succession import (
     check_chain,
 )
 from federation.sync.arrivals import find_positions_before
+from federation.writes.key_change import check_planned_genesis, write_planned_genesis
 from federation.writes.root_replacement import list_later_genesis_records
+from federation.writes.signing_blocked import signing_blocked_error
 from federation.writes.stream_revocation import (
     Position,
-    build_key_grant,
+    build_planned_grant,
     build_revocation,
     count_voided_events,
     decide_revocation,
     may_lack_events,
     require_downstream_domain,
 )
+from souverix.formats.bundle.root_chain import InvalidRootFile, read_genesis
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.errors import TrustError
 from souverix.v1 import signing_key_pb2
@@ -53,51 +57,49 @@ from souverix.v1 import signing_key_pb2
 class SigningKeyService(ServicePart):
     """Implements the SigningKeyService RPCs."""
 
-    def __init__(self, replica: Replica, rotation: KeyRotation) -> None:
-        super().__init__(replica)
-        self._rotation = rotation
+    async def prepare_signing_key(
+        self, request: signing_key_pb2.PrepareSigningKeyRequest, caller: Caller
+    ) -> signing_key_pb2.PrepareSigningKeyResponse:
+        """Returns this controller's next signing key, and generates it if necessary.
 
-    async def rotate_signing_key(
-        self, request: signing_key_pb2.RotateSigningKeyRequest, caller: Caller
-    ) -> signing_key_pb2.RotateSigningKeyResponse:
-        """Rotates this controller's signing key, generating a new key unless one has been provided.
-
-        Raises `WrongState` if signing is blocked or the next key file is unusable, and `InRecoveryMode` after a
-        restore.
+        This also works if a restore has lost the current key or its grant. Raises `SigningKeyNotActive` if the
+        controller is revoked or moving, and `WrongState` if the key cannot be stored.
         """
-        replica, keys = self._replica, self._replica.signer
-        replica.require_leader()
-        controller_id = replica.config.controller.id
-        reply = signing_key_pb2.RotateSigningKeyResponse(
-            controller=controller_id, old_key_id=keys.key_id
+        replica, journal = self._replica, self._replica.journal()
+        if replica.signing_blocked not in ("", KEY_SUPERSEDED, KEY_UNKNOWN):
+            raise signing_blocked_error(replica.signing_blocked)
+        reply = signing_key_pb2.PrepareSigningKeyResponse(
+            controller=replica.config.controller.id, old_key_id=replica.signer.key_id
         )
-        if replica.signing_blocked:
-            raise WrongState(
-                f"cannot rotate the signing key of {controller_id}: its current key is not allowed to sign "
-                f"({replica.signing_blocked}); grant it a new key at its parent with `souverixctl "
-                "federation grant-key`",
-                why=replica.signing_blocked,
-            )
-        # Peers may still send back a diverged version of this log, which could not be merged after a key rotation.
-        require_not_recovering(self._state, replica.identity, "rotate its signing key")
-        try:
-            await asyncio.to_thread(keys.reload)
-            next_key = keys.find_offered_key(self._state, controller_id)
-            if request.validate_only:
-                if next_key is not None:
-                    reply.key_id, reply.public_key = next_key.key_id, next_key.public_key
-                return reply
-            key = next_key or Ed25519Signer.generate()
-            reply.old_key_id = await self._rotation.rotate(key, caller)
-        except (OSError, TrustError) as error:
-            raise WrongState(f"cannot use the next signing key file: {error}") from error
-        reply.key_id, reply.public_key = key.key_id, key.public_key
+        key = replica.keys.get_key_to_grant()
+        if not request.validate_only:
+            try:
+                key = await replica.keys.prepare_next_key(journal)
+            except TrustError as error:
+                raise WrongState(f"failed to store the next signing key: {error}") from error
+            with partial_write("the next signing key"):
+                await self._audit_key("key.prepared", key.key_id, caller)
+        if key is not None:
+            reply.key_id, reply.public_key = key.key_id, key.public_key
         return reply
+
+    async def _audit_key(self, action: str, key_id: str, caller: Caller) -> None:
+        """Audits a step of this controller's key change, unless it has no key that could sign the entry."""
+        replica = self._replica
+        record = caller.audit_record(
+            action,
+            resource=f"controllers/{replica.config.controller.id}",
+            changes=[{"field": "key_id", "old_value": replica.signer.key_id, "new_value": key_id}],
+        )
+        if not replica.signing_blocked:
+            await replica.journal().submit(
+                lambda proposal: write_audit(proposal, record, domain=self._own_domain)
+            )
 
     async def revoke_controller(
         self, request: signing_key_pb2.RevokeControllerRequest, caller: Caller
     ) -> signing_key_pb2.RevokeControllerResponse:
-        """Revokes a downstream controller's event streams, and grants it a new key if the request contains one.
+        """Revokes a downstream controller's event streams.
 
         Raises `InvalidWrite` for an invalid request, and propagates errors from `write_as_parent`.
         """
@@ -128,17 +130,6 @@ class SigningKeyService(ServicePart):
                 self._check_retention(domain, context.proposal.wall_ms - since_ms)
                 revocation = build_revocation(state, controller, domain, cut_positions, reason)
             context.write(domain, subject, STREAM_SEALED, revocation)
-            if request.public_key:
-                check_public_key("public_key", request.public_key)
-                grant = build_key_grant(
-                    state,
-                    controller,
-                    domain,
-                    request.public_key,
-                    context.proposal.wall_ms,
-                    is_replacement=True,
-                )
-                _write_grant(context, grant)
 
         def fill_reply(_: StateView, reply: signing_key_pb2.RevokeControllerResponse) -> None:
             reply.recovering = bool(revocation.deferred_by) if since_ms is None else lacks_events
@@ -168,20 +159,21 @@ class SigningKeyService(ServicePart):
     async def grant_signing_key(
         self, request: signing_key_pb2.GrantSigningKeyRequest, caller: Caller
     ) -> signing_key_pb2.GrantSigningKeyResponse:
-        """Grants a signing key to a downstream controller."""
+        """Grants the next signing key in a planned change. Raises `WrongState` if the controller is revoked."""
+        if request.genesis:
+            return await self._grant_root_key(request, caller)
         domain = self._authorize_target(request, caller)
         subject = f"controllers/{request.controller}"
 
         def decide(context: WriteContext) -> None:
             check_public_key("public_key", request.public_key)
-            grant = build_key_grant(
-                self._state,
-                request.controller,
-                domain,
-                request.public_key,
-                context.proposal.wall_ms,
+            # The restore may have lost the controller's revocation.
+            require_not_recovering(self._state, self._replica.identity, "grant a signing key")
+            caller.require_restore_proof("grant a signing key")
+            grant = build_planned_grant(
+                context.proposal, request.controller, domain, request.public_key
             )
-            _write_grant(context, grant)
+            context.write(domain, subject, KEY_GRANT, grant)
 
         def fill_reply(_: StateView, reply: signing_key_pb2.GrantSigningKeyResponse) -> None:
             reply.key_id = compute_key_id(request.public_key)
@@ -190,6 +182,48 @@ class SigningKeyService(ServicePart):
         return await write_as_parent(
             self._replica, request, caller, parent, resource, decide, fill_reply
         )
+
+    async def _grant_root_key(
+        self, request: signing_key_pb2.GrantSigningKeyRequest, caller: Caller
+    ) -> signing_key_pb2.GrantSigningKeyResponse:
+        """Publishes the genesis in which the offline root key grants this controller's next key."""
+        replica, domain = self._replica, self._own_domain
+        replica.require_leader()
+        replica.authorizer.check_domain(method_for_request(request), caller, domain)
+        check_text(request.reason, "reason")
+        try:
+            genesis = read_genesis(request.genesis)
+        except InvalidRootFile as error:
+            raise InvalidField("genesis", f"is invalid: {error}") from error
+        key = genesis.key
+        if (key.controller, key.public_key, genesis.domain) != (
+            request.controller,
+            request.public_key,
+            domain,
+        ):
+            raise InvalidField("genesis", "must grant this key, and be sent to the root controller")
+
+        def check() -> None:
+            require_not_recovering(self._state, replica.identity, "change its signing key")
+            next_key = replica.keys.get_key_to_grant()
+            if next_key is None or next_key.key_id != key.key_id:
+                raise WrongState(f"key {key.key_id} is not waiting for a grant", field="public_key")
+            check_planned_genesis(self._state, replica.identity, replica.signer.key_id, genesis)
+
+        def decide(context: WriteContext) -> None:
+            check()
+            write_planned_genesis(context.proposal, genesis, caller.principal)
+
+        def fill_reply(_: StateView, reply: signing_key_pb2.GrantSigningKeyResponse) -> None:
+            reply.key_id = key.key_id
+
+        if key.key_id == replica.signer.key_id and not replica.signing_blocked:  # A retry.
+            return signing_key_pb2.GrantSigningKeyResponse(key_id=key.key_id)
+        check()
+        if not request.validate_only:
+            await store_genesis(replica, genesis)
+        resource = f"domains/{domain}/controllers/{key.controller}"
+        return await write_as_parent(replica, request, caller, domain, resource, decide, fill_reply)
 
     async def get_root_chain(
         self, request: signing_key_pb2.GetRootChainRequest, caller: Caller
@@ -284,10 +318,3 @@ class SigningKeyService(ServicePart):
         return require_downstream_domain(
             state, find_root_domain(state, self._own_domain), controller
         )
-
-
-def _write_grant(context: WriteContext, grant: facts_pb2.KeyGrant) -> None:
-    """Writes a key grant with an endorsement, which lets the controller's air-gapped children verify the key."""
-    endorsement = context.proposal.endorse(grant.controller, grant.domain, grant.public_key)
-    grant.endorsement.CopyFrom(endorsement)
-    context.write(grant.domain, f"controllers/{grant.controller}", KEY_GRANT, grant)

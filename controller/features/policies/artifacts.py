@@ -49,7 +49,7 @@ async def assume_artifacts(
     """Returns a view of `state` in which the artifacts exist, with the verdicts that they would get."""
     view, now_ms = AssumedState(state), time.time_ns() // 1_000_000
     for (domain, subject), spec in artifacts.items():
-        verdict = await verifier.compute_verdict(domain, spec, now_ms)
+        verdict = await verifier.compute_verdict(domain, spec, now_ms, subject=subject)
         view.assume(Key(domain, subject, EXISTENCE), Existence(exists=True))
         view.assume(Key(domain, subject, ARTIFACT), spec)
         view.assume(Key(domain, subject, ARTIFACT_VERDICT), verdict)

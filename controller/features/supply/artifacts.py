@@ -162,7 +162,11 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
                     field="for_domain",
                 )
         verdict = await self._verifier.compute_verdict(
-            domain, artifact.spec, wall_clock_ms(), trust_domain
+            domain,
+            artifact.spec,
+            wall_clock_ms(),
+            trust_domain,
+            self.kind.parse_name(artifact.name)[1],
         )
         artifact_verdict = artifact.verdict if artifact.HasField("verdict") else None
         return artifact_pb2.VerifyArtifactResponse(
@@ -189,7 +193,9 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
             return reply
         domain, subject = self.kind.parse_name(artifact.name)
         if not reply.receipt.domain:  # This was a dry run.
-            verdict = await self._verifier.compute_verdict(domain, artifact.spec, wall_clock_ms())
+            verdict = await self._verifier.compute_verdict(
+                domain, artifact.spec, wall_clock_ms(), subject=subject
+            )
             artifact.verdict.CopyFrom(verdict)
             return reply
         await self._verifier.verify_now(domain, subject)

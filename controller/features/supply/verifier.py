@@ -43,9 +43,11 @@ from federation.events.aspects import (
     ARTIFACT_CONTENT,
     ARTIFACT_VERDICT,
     AUTHORITY,
+    KEY_RETIREMENT,
     STREAM_SEALED,
     SUPPLY_POLICY,
 )
+from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from federation.writes.proposal import Proposal
@@ -77,7 +79,7 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         """Enqueues changed artifacts, or all artifacts if the trust settings may have changed."""
         for key in applied.select_keys(ARTIFACT, ARTIFACT_CONTENT):
             self.queue.add((key.domain, key.subject))
-        if applied.select_keys(SUPPLY_POLICY, AUTHORITY, STREAM_SEALED):
+        if applied.select_keys(SUPPLY_POLICY, AUTHORITY, STREAM_SEALED, KEY_RETIREMENT):
             self.enqueue_initial()
 
     async def reconcile(self, key: tuple[str, str]) -> ReconcileResult:
@@ -86,15 +88,18 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         spec = _read_artifact(self.state, domain, subject)
         verdict = recorded_verdict(self.state, domain, subject, spec) if spec is not None else None
         now_ms = wall_clock_ms()
-        if verdict is None or is_stale(self.state, domain, verdict, now_ms):
+        if (
+            verdict is None
+            or is_stale(self.state, domain, verdict, now_ms)
+            or self._has_former_signature(verdict)
+        ):
             return await self._verify(domain, subject)
-        restrictions = self.state.validity.restrictions
         if any(
-            restrictions.revoked_incarnation(finding.signer)
+            self.state.keys.has_restrictions(finding.signer)
             or finding.reason in _MISSING_BLOB_REASONS
             for finding in verdict.findings
         ):
-            # A summary's signing key may have been revoked, or a missing blob may have arrived.
+            # A summary's signing key may have been revoked or retired, or a missing blob may have arrived.
             outcome = await self._verify(domain, subject)
             if callable(outcome):
                 return outcome
@@ -118,7 +123,12 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
             await self.replica.journal().submit(outcome)
 
     async def compute_verdict(
-        self, domain: str, spec: artifact_pb2.ArtifactSpec, now_ms: int, for_domain: str = ""
+        self,
+        domain: str,
+        spec: artifact_pb2.ArtifactSpec,
+        now_ms: int,
+        for_domain: str = "",
+        subject: str = "",
     ) -> artifact_pb2.ArtifactVerdict:
         """Computes an unsigned verdict without recording it.
 
@@ -127,6 +137,7 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
             spec: The artifact's spec.
             now_ms: The verification time, as Unix time in milliseconds.
             for_domain: A descendant domain whose trust settings to use. Defaults to `domain`.
+            subject: The subject under which `spec` is stored, if any.
         """
         trust_domain = for_domain or domain
         trust = load_supply_trust(self.state, trust_domain)
@@ -135,7 +146,9 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
             for blob in get_referenced_blobs(spec)
             if (document := await self._read_blob(domain, blob)) is not None
         }
-        summary_trust = collect_summary_trust(self.state, trust_domain)
+        stored = self.state.winner(Key(domain, subject, ARTIFACT))
+        written_ms = hlc_to_ms(stored.stamp) if stored and stored.body() == spec else None
+        summary_trust = collect_summary_trust(self.state, trust_domain, written_ms)
         verification = await asyncio.to_thread(
             verify_artifact, spec, trust, blobs, now_ms, *summary_trust
         )
@@ -168,14 +181,28 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         spec = _read_artifact(self.state, domain, subject)
         if spec is None or not self.has_authority(domain):
             return None
-        verdict = await self.compute_verdict(domain, spec, wall_clock_ms())
+        verdict = await self.compute_verdict(domain, spec, wall_clock_ms(), subject=subject)
         previous_verdict = recorded_verdict(self.state, domain, subject, spec)
-        if previous_verdict is not None and is_same_verdict(previous_verdict, verdict):
+        if not self._needs_write(previous_verdict, verdict):
             return MAX_RECHECK_INTERVAL_S
         if verdict.state == artifact_pb2.VERIFICATION_STATE_VERIFIED:
             uri = f"souverix:{get_policy_name(domain)}"
             verdict.summary = sign_summary(spec, verdict, uri, self.replica.signer)
         return partial(self._write, domain=domain, subject=subject, verdict=verdict)
+
+    def _needs_write(
+        self, previous: artifact_pb2.ArtifactVerdict | None, verdict: artifact_pb2.ArtifactVerdict
+    ) -> bool:
+        return (
+            previous is None
+            or not is_same_verdict(previous, verdict)
+            or self._has_former_signature(previous)
+        )
+
+    def _has_former_signature(self, verdict: artifact_pb2.ArtifactVerdict) -> bool:
+        """Returns whether this controller signed the verdict's summary with a key that it no longer uses."""
+        is_own = verdict.verifier == self.controller_id and bool(verdict.summary)
+        return is_own and self.replica.signer.key_id.encode() not in verdict.summary
 
     def _write(
         self, proposal: Proposal, domain: str, subject: str, verdict: artifact_pb2.ArtifactVerdict
@@ -184,7 +211,7 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         if current_spec is None or spec_digest(current_spec) != verdict.spec_digest:
             return
         previous_verdict = recorded_verdict(proposal, domain, subject, current_spec)
-        if previous_verdict is None or not is_same_verdict(previous_verdict, verdict):
+        if self._needs_write(previous_verdict, verdict):
             key = Key(domain, subject, ARTIFACT_VERDICT)
             proposal.write(*key, verdict, principal=self.principal)
 

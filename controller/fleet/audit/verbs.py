@@ -20,7 +20,8 @@ _OBSERVATION_VERBS: Final = {
     "conflict.recorded": "overrule",
     "constraints.overridden": "override",
     "certificate.renewed": "renew",
-    "key.rotated": "rotate",
+    "key.prepared": "prepare",
+    "key.retired": "retire",
     "authority.transferred": "transfer",
 }
 

@@ -18,6 +18,7 @@ from controller.fleet.supply.release_index import DeclaredArtifact, ReleaseIndex
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.supply.verification import SummaryKey, Verification
 from federation.events.aspects import ARTIFACT_VERDICT
+from federation.events.chain import compute_key_id
 from federation.state.state import FederationState
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, supply_chain_pb2
@@ -111,11 +112,12 @@ def is_same_verdict(
 
 
 def collect_summary_trust(
-    state: FederationState, domain: str
+    state: FederationState, domain: str, written_ms: int | None = None
 ) -> tuple[list[SummaryKey], dict[str, str]]:
     """Returns the controller keys and supply policy trust digests of a domain and its ancestors.
 
-    Rotated keys are included so that earlier verification summaries stay valid. Revoked keys are excluded.
+    Revoked keys are excluded. A retired key counts only for an artifact that was stored before the retirement, because
+    a summary can be backdated. `written_ms` is the time of that write, or None if the artifact is not stored.
     """
     path = state.authority.get_path(domain) or (domain,)
     policies = {
@@ -125,6 +127,11 @@ def collect_summary_trust(
     keys = []
     for ancestor in path:
         for controller, public_key in state.keys.unrevoked_keys(ancestor, state.authority):
+            retired_ms = state.keys.get_retire_time_ms(
+                controller, ancestor, compute_key_id(public_key)
+            )
+            if retired_ms is not None and (written_ms is None or written_ms >= retired_ms):
+                continue
             with contextlib.suppress(ValueError):
                 key = Ed25519PublicKey.from_public_bytes(public_key)
                 keys.append(SummaryKey(controller, key))

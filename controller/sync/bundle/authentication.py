@@ -68,11 +68,10 @@ def _check_trusted(state: FederationState, proof: KeyProof, *, is_new_root_key: 
             BundleErrorReason.KEY_REVOKED,
             f"the bundle relies on key {key_id} of {controller}, which is revoked",
         )
-    # A rotated-out key may still sign the bundle directly, because bundles can arrive out of order.
-    if proof.endorsements and state.keys.is_retired(controller, key_id):
+    if state.keys.is_retired(controller, domain, key_id):
         raise InvalidBundle(
             BundleErrorReason.KEY_REVOKED,
-            f"the bundle's key is endorsed by key {key_id} of {controller}, which was replaced by a different key",
+            f"the bundle relies on key {key_id} of {controller}, which has been changed; export a new bundle",
         )
     if not proof.is_authorized(state.authority):
         raise InvalidBundle(

@@ -211,8 +211,7 @@ class BundleImporter:
             previously_rejected = self._ledger.rejected_versions(peer.controller)
             await search_log(self._replica, fork_detector.start(manifest.held, previously_rejected))
             await detect_rollback(self._replica, fork_detector, peer.controller)
-            # A rotated-out key may have been stolen, so it must not be able to truncate the event that rotated it.
-            if peer.is_parent and not self._state.keys.is_retired(peer.controller, reader.key_id):
+            if peer.is_parent:
                 await drop_rejected_forks(self._replica, manifest)
             checker = BundleChecker(scope)
             result = self.import_result = await self._verify(reader, peer, checker, fork_detector)
@@ -288,7 +287,7 @@ class BundleImporter:
         self, dry_run: DryRun, reader: BundleReader, peer: BundlePeer, scope: LinkScope
     ) -> controller_pb2.ImportResult:
         """Verifies a volume, and applies its events to `dry_run`. It cannot repair a forked stream."""
-        if peer.is_parent and not self._state.keys.is_retired(peer.controller, reader.key_id):
+        if peer.is_parent:
             await require_no_repair(self._replica, scope, reader.manifest)
         checker = BundleChecker(scope)
         result = await self._verify(reader, peer, checker, None)

@@ -301,9 +301,7 @@ def _check_run(
                 ProofStatus.VOID_AT_END, limit.reason, f"from event {limit.last + 1} on"
             )
             return
-    reason = check_run(
-        stream, run.seal, None, run.first_sequence, state.keys, state.authority, verified=False
-    )
+    reason = check_run(stream, run.seal, None, state.keys, state.authority, verified=False)
     if not reason:
         report.verified_events = last_sequence
         return

@@ -1,4 +1,4 @@
-"""`federation rotate-key`, `revoke-controller`, `grant-key`, `unapplied`, `accept-batch`, `discard-batch`."""
+"""`federation change-key`, `revoke-controller`, `unapplied`, `accept-batch`, `discard-batch`."""
 
 from __future__ import annotations
 
@@ -12,15 +12,17 @@ from tests.unit.cli.scripted import ScriptedController, ctl
 KEY = "3b" * 32
 
 
-async def test_rotation_shows_both_keys(serve: Serve, controller: ScriptedController) -> None:
-    reply = signing_key_pb2.RotateSigningKeyResponse(
-        controller="c", old_key_id="old1", key_id="new1"
+async def test_a_key_change_prints_the_key_to_grant(
+    serve: Serve, controller: ScriptedController
+) -> None:
+    reply = signing_key_pb2.PrepareSigningKeyResponse(
+        controller="c", old_key_id="old1", key_id="new1", public_key=bytes.fromhex(KEY)
     )
-    controller.on(signing_key_pb2.RotateSigningKeyRequest, reply)
-    ran = await ctl("federation", "rotate-key", "--server", await serve(controller))
+    controller.on(signing_key_pb2.PrepareSigningKeyRequest, reply)
+    ran = await ctl("federation", "change-key", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.OK
-    assert "old1" in ran.out
-    assert "new1" in ran.out
+    assert "old1" in ran.err
+    assert ran.out.strip() == KEY
 
 
 async def test_revocation_shows_the_invalidated_events(
@@ -33,14 +35,13 @@ async def test_revocation_shows_the_invalidated_events(
     controller.on(signing_key_pb2.RevokeControllerRequest, reply)
     ran = await ctl(
         "federation", "revoke-controller", "zone-control", "--reason", "taken over",
-        "--void-since", "2026-03-01T10:00:00Z", "--public-key", KEY, "--server", await serve(controller),
+        "--void-since", "2026-03-01T10:00:00Z", "--server", await serve(controller),
     )  # fmt: skip
     assert ran.exit_code == ExitCode.OK
     assert "17 events invalidated" in ran.out
     (request,) = controller.requests(signing_key_pb2.RevokeControllerRequest)
     assert (request.controller, request.reason) == ("zone-control", "taken over")
     assert request.void_since.ToJsonString() == "2026-03-01T10:00:00Z"
-    assert request.public_key == bytes.fromhex(KEY)
     assert request.request_id
 
 
@@ -48,7 +49,9 @@ async def test_revocation_shows_the_invalidated_events(
 async def test_invalid_key_is_not_sent(
     serve: Serve, controller: ScriptedController, key: str
 ) -> None:
-    ran = await ctl("federation", "grant-key", "c", key, "--server", await serve(controller))
+    ran = await ctl(
+        "federation", "change-key", "c", "--grant", key, "--server", await serve(controller)
+    )
     assert ran.exit_code != ExitCode.OK
     assert "keygen" in ran.err
     assert not controller.requests(signing_key_pb2.GrantSigningKeyRequest)

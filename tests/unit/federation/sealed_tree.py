@@ -89,7 +89,7 @@ def held_by_old_key(tree: Tree) -> event_pb2.Run:
         seal=seal(old, stream, 1, extend_chain(chain_start(stream), [event])),
     )
     assert taken(tree.region, run) is Receipt.ACCEPTED
-    tree.zone.rotate_key()
+    tree.zone.change_key(tree.region)
     tree.region.receive_from(tree.zone)
     assert tree.region.state.streams[stream].quarantine_reason == "KEY_SUPERSEDED"
     return run

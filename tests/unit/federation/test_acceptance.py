@@ -51,7 +51,6 @@ class Judge:
             stream,
             run.seal,
             first,
-            run.first_sequence,
             self.keys,
             self.table,
             verified=verified,

@@ -18,7 +18,7 @@ def test_new_root_controller_key_restarts_comparison_if_only_the_zone_has_its_ev
     root = root_controller()
     region = controller_below(root, "region-control", "region")
     zone = controller_below(region, "zone-control", "zone")
-    root.rotate_key()
+    root.change_key()
     backup = root.state.next_offset
     root.write_policy(ROOT, "v1")
     zone.receive_from(root)

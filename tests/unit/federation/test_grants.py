@@ -99,7 +99,7 @@ def test_a_grant_from_another_controller_is_rejected(root: MemoryController) -> 
 
 def test_a_grant_signed_with_a_replaced_key_is_rejected(root: MemoryController) -> None:
     stolen = root.signer
-    root.rotate_key()
+    root.change_key()
     grant = grant_of(controller_below(root, "zone-control", "zone"), root)
     [run] = grant.runs
     stream = stream_from_message(run.stream)

@@ -1,4 +1,4 @@
-"""Tests signing key rotation: which events each key may sign, and how peers verify them."""
+"""Tests planned key changes: which events each key may sign, and how peers verify them."""
 
 from __future__ import annotations
 
@@ -9,11 +9,10 @@ import pytest
 from controller.pki.signing import Ed25519Signer
 from federation.errors import SigningKeyNotActive, WrongState
 from federation.events import aspects
-from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, KEY_SUCCESSION
+from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, KEY_RETIREMENT
 from federation.events.chain import chain_start, extend_chain, seal
-from federation.events.clock import HybridClock
 from federation.events.codec import stream_from_message
-from federation.events.identifiers import Identity, Key, Lane, StreamId
+from federation.events.identifiers import Key, Lane, StreamId
 from federation.rules.keys import KEY_SUPERSEDED
 from federation.sync.fork_search import PeerPosition, compare
 from federation.writes.proposal import Proposal
@@ -90,7 +89,7 @@ def test_events_signed_with_the_new_key_are_accepted(
 ) -> None:
     region.write_policy("region-a", "v1")
     old = region.signer.key_id
-    region.rotate_key()
+    region.change_key(root)
     region.write_policy("region-a", "v2")
 
     root.receive_from(region)
@@ -101,12 +100,12 @@ def test_events_signed_with_the_new_key_are_accepted(
     assert contents(root.replayed()) == contents(root.state)
 
 
-def test_peer_that_missed_many_rotations_verifies_them_all(
+def test_peer_that_missed_many_changes_verifies_them_all(
     root: MemoryController, region: MemoryController
 ) -> None:
     for number in range(20):
         region.write_policy("region-a", f"v{number}")
-        region.rotate_key()
+        region.change_key(root)
     region.write_policy("region-a", "last")
 
     root.receive_from(region)
@@ -114,29 +113,30 @@ def test_peer_that_missed_many_rotations_verifies_them_all(
     assert version(root) == "last"
 
 
-def test_root_controller_key_rotates_like_any_other(
+def test_root_controller_key_is_granted_by_the_root_key(
     root: MemoryController, region: MemoryController
 ) -> None:
-    root.rotate_key()
+    root.change_key()
     root.write_policy(ROOT, "v1")
     region.receive_from(root)
     assert version(region, Key(ROOT, "policies/p1", aspects.POLICY)) == "v1"
 
 
-def test_events_with_an_unknown_key_wait_for_its_succession(
+def test_events_with_an_unknown_key_wait_for_its_grant(
     root: MemoryController, region: MemoryController
 ) -> None:
-    region.rotate_key()
+    zone = controller_below(region, "zone-control", "zone")
+    region.change_key(root)
     body = node_pb2.ActualState(components=running_app("v1"))
     region.submit(lambda p: p.write("region-a", "nodes/n1", ACTUAL_STATE, body, principal="x"))
     [state_run] = own_runs(region, Lane.STATE)
     stream = stream_from_message(state_run.stream)
 
-    root.receive(region.name, state_run)
-    held = root.state.streams[stream]
+    zone.receive(region.name, state_run)
+    held = zone.state.streams[stream]
     assert (held.applied, held.waiting_reason) == (0, "KEY_UNKNOWN")
 
-    root.receive_from(region)
+    zone.receive_from(region)
     assert (held.applied, len(held.waiting)) == (1, 0)
 
 
@@ -145,7 +145,7 @@ def test_old_key_cannot_sign_beyond_its_range(
 ) -> None:
     old = region.signer
     region.write_policy("region-a", "v1")
-    region.rotate_key()
+    region.change_key(root)
     root.receive_from(region)
 
     assert receipt(root, forged(region, old, "forged")) is Receipt.QUARANTINED
@@ -180,86 +180,97 @@ def test_events_beyond_a_keys_range_are_undone_once_the_range_is_known(
     key = Key("region-a", "nodes/n1", DESIRED_STATE)
     assert root.state.winner(key) is not None
 
-    region.rotate_key()
+    region.change_key(root)
     root.receive_from(region)
 
     assert root.state.winner(key) is None
     assert root.state.streams[stream].quarantine_reason == KEY_SUPERSEDED
 
 
-def test_a_run_lies_within_one_keys_range(root: MemoryController, region: MemoryController) -> None:
-    region.write_policy("region-a", "v1")
-    region.rotate_key()
-    region.write_policy("region-a", "v2")
-    runs = own_runs(region)
-    joined = event_pb2.Run(
-        stream=runs[0].stream,
-        first_sequence=1,
-        events=[event for run in runs for event in run.events],
-        seal=runs[-1].seal,
-    )
-    root.receive(region.name, joined)
-    held = root.state.streams[stream_from_message(joined.stream)]
-    assert (held.applied, held.waiting_reason) == (0, "KEY_UNKNOWN")
-
-
-@pytest.mark.parametrize(
-    "change",
-    [
-        {"controller": "somebody-else"},
-        {"incarnation": "2"},
-        {"old_key_id": "0" * 16},
-        {"key_id": "0" * 16},
-        {"public_key": b"short"},
-    ],
-)
-def test_succession_written_by_another_origin_has_no_effect(
-    root: MemoryController, region: MemoryController, change: dict[str, object]
+@pytest.mark.parametrize("victim", ["next-key", "parent"])
+def test_a_key_retires_only_the_keys_that_it_replaces(
+    root: MemoryController, region: MemoryController, victim: str
 ) -> None:
-    fresh = Ed25519Signer.generate()
+    next_key = Ed25519Signer.generate()
+    root.grant_next_key(region, next_key)
+    controller, key = (root.name, root.signer) if victim == "parent" else (region.name, next_key)
+    record = facts_pb2.KeyRetirement(controller=controller, domain="region-a", key_id=key.key_id)
+    region.submit(
+        lambda p: p.write("region-a", "controllers/x", KEY_RETIREMENT, record, principal="x")
+    )
 
-    def succeed(proposal: Proposal) -> None:
-        before = proposal.mark()
-        changed: facts_pb2.KeySuccession = proposal.rotate_signing_key(
-            fresh.public_key, principal="x"
-        ).body()
-        proposal.revert(before)
-        for name, value in change.items():
-            setattr(changed, name, value)
-        proposal.write("region-a", "controllers/x", KEY_SUCCESSION, changed, principal="x")
-
-    region.submit(succeed)
     root.receive_from(region)
-    held = root.state.streams[StreamId("region-a", region.identity.origin, Lane.CONTROL)]
-    assert held.quarantine_reason == "SUCCESSION_INVALID"
-    assert not root.state.keys.has_key(region.name, fresh.key_id)
+
+    assert not root.state.keys.is_retired(controller, "region-a", key.key_id)
 
 
-def test_succession_is_the_last_event_in_its_commit(region: MemoryController) -> None:
-    fresh = Ed25519Signer.generate()
+def test_a_revocation_covers_an_unused_grant(
+    root: MemoryController, region: MemoryController
+) -> None:
+    region.signer = Ed25519Signer.generate()
+    root.grant_next_key(region, region.signer)
+    region.receive_from(root)
+    root.expel(region.name)
+    with pytest.raises(WrongState, match="must be replaced"):
+        root.grant_next_key(region, Ed25519Signer.generate())
+    root.grant_key(region.name, Ed25519Signer.generate().public_key)
 
-    def succeed_and_write(proposal: Proposal) -> None:
-        proposal.rotate_signing_key(fresh.public_key, principal="x")
-        assert proposal.is_full
-        proposal.write(*POLICY, policy_pb2.PolicySpec(version="v1"), principal="x")
+    for incarnation in ("1", "1-1", *root.state.keys.list_generations(region.name)):
+        region.start_incarnation(incarnation)
+        region.write_policy("region-a", "stolen")
+        assert receipt(root, own_runs(region)[-1]) is Receipt.QUARANTINED
 
-    with pytest.raises(WrongState):
-        region.submit(succeed_and_write)
+
+def test_a_change_also_retires_an_unused_grant(
+    root: MemoryController, region: MemoryController
+) -> None:
+    root.grant_next_key(region, unused := Ed25519Signer.generate())
+    region.change_key(root)
+    root.receive_from(region)
+    assert receipt(root, forged(region, unused, "forged")) is Receipt.QUARANTINED
+
+
+def test_the_old_key_cannot_extend_a_stream_from_before_a_restore(
+    root: MemoryController, region: MemoryController
+) -> None:
+    region.write_policy("region-a", "v1")
+    run = forged(region, region.signer, "forged")
+    region.go_on_after("1")
+    region.change_key(root)
+    root.receive_from(region)
+    assert receipt(root, run) is Receipt.QUARANTINED
+    assert version(root) == "v1"
+
+
+def test_a_second_retirement_cannot_void_earlier_events(
+    root: MemoryController, region: MemoryController
+) -> None:
+    region.write_policy("region-a", "v1")
+    record = facts_pb2.KeyRetirement(
+        controller=region.name, domain="region-a", key_id=region.signer.key_id
+    )
+    region.change_key(root)
+    region.submit(
+        lambda p: p.write("region-a", "controllers/x", KEY_RETIREMENT, record, principal="x")
+    )
+    root.receive_from(region)
+    assert version(root) == "v1"
 
 
 def test_controller_with_a_superseded_key_cannot_write(
+    root: MemoryController,
     region: MemoryController,
 ) -> None:
     old = region.signer
-    region.rotate_key()
+    region.change_key(root)
     region.signer = old
-    with pytest.raises(SigningKeyNotActive, match="was rotated"):
+    with pytest.raises(SigningKeyNotActive, match="was changed"):
         region.write_policy("region-a", "v1")
 
 
 def test_controller_with_an_ungranted_key_cannot_write(region: MemoryController) -> None:
     region.signer = Ed25519Signer.generate()
-    with pytest.raises(SigningKeyNotActive, match="grant-key"):
+    with pytest.raises(SigningKeyNotActive, match="change-key"):
         region.write_policy("region-a", "v1")
 
 
@@ -267,58 +278,20 @@ def test_only_the_newest_key_signs_the_next_incarnation_after_a_log_rollback(
     root: MemoryController, region: MemoryController
 ) -> None:
     old = region.signer
-    region.rotate_key()
+    region.change_key(root)
     root.receive_from(region)
     keys, table = root.state.keys, root.state.authority
     stream = StreamId("region-a", region.identity.origin._replace(incarnation="2"), Lane.STATE)
-    result = partial(keys.check_entitlement, stream, "region-a", 1, 1, table=table)
+    result = partial(keys.check_entitlement, stream, "region-a", 1, table=table)
     assert result(key_id=region.signer.key_id) == ""
     assert result(key_id=old.key_id) == KEY_SUPERSEDED
-
-
-def restated(controller: MemoryController, successor: Ed25519Signer) -> event_pb2.Run:
-    """Returns the first run of a restored copy of a controller that continues with `successor`."""
-    identity = Identity(controller.name, controller.identity.domain, "2")
-    proposal = Proposal(controller.state, identity, HybridClock(), controller.signer, 1)
-    proposal.restate_successions([successor])
-    [run] = proposal.build(b"id", "r1", 1).commit.runs
-    return run
-
-
-@pytest.mark.parametrize("is_thief_first", [True, False])
-def test_replaced_key_cannot_republish_a_rotation_to_a_different_key(
-    root: MemoryController, region: MemoryController, is_thief_first: bool
-) -> None:
-    thief = Ed25519Signer.generate()
-    run = restated(region, thief)
-    if is_thief_first:
-        receipt(root, run)
-        assert root.state.keys.has_key(region.name, thief.key_id)
-
-    region.submit(
-        lambda p: p.rotate_signing_key(Ed25519Signer.generate().public_key, principal="x")
-    )
-    root.receive_from(region)
-    receipt(root, run)
-
-    assert not root.state.keys.has_key(region.name, thief.key_id)
-
-
-def test_republished_rotation_must_be_signed_by_its_new_key(
-    root: MemoryController, region: MemoryController
-) -> None:
-    successor = Ed25519Signer.generate()
-    run = restated(region, successor)
-    run.seal.signature = region.signer.sign(b"anything")
-    receipt(root, run)
-    assert not root.state.keys.has_key(region.name, successor.key_id)
 
 
 def test_a_child_cannot_replace_its_parents_stream_with_a_replaced_key(
     root: MemoryController, region: MemoryController
 ) -> None:
     run = forged(root, root.signer, "forged")
-    root.submit(lambda p: p.rotate_signing_key(Ed25519Signer.generate().public_key, principal="x"))
+    root.change_key()
     stream, common = stream_from_message(run.stream), run.first_sequence - 1
     claimed = PeerPosition(stream, run.seal.sequence, run.seal.chain_hash)
 

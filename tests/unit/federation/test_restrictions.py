@@ -262,7 +262,7 @@ def test_revoked_controller_continues_with_a_new_incarnation_and_granted_key(
         Lane.STATE,
     )
     standing = tree.region.state.keys.check_entitlement(
-        stream, ZONE, 1, 1, stolen.key_id, tree.region.state.authority
+        stream, ZONE, 1, stolen.key_id, tree.region.state.authority
     )
     assert standing == "KEY_NOT_VALID"
 
@@ -313,7 +313,7 @@ def test_restore_is_recorded_again_if_a_revocation_invalidates_it(
 ) -> None:
     if is_restored:
         tree.zone.go_on_after("1")
-    tree.zone.rotate_key()
+    tree.zone.change_key(tree.region)
     tree.region.expel(tree.zone.name)
     tree.zone.receive_from(tree.region)
     tree.zone.go_on()
@@ -345,7 +345,7 @@ def test_a_revocation_survives_a_repair_that_replaces_the_declaration_of_its_dom
 
 
 def history(chance: random.Random) -> Tree:
-    """A tree in which keys rotate, a zone is taken over, sealed and goes on."""
+    """A tree in which keys change, a zone is taken over, sealed and goes on."""
     tree = Tree()
     root, region, zone = tree.root, tree.region, tree.zone
     branch = controller_below(zone, "branch-control", "branch")
@@ -361,7 +361,10 @@ def history(chance: random.Random) -> Tree:
     for _ in range(chance.randrange(2, 12)):
         action = chance.randrange(7)
         if action == 0:
-            chance.choice([root, region, zone, branch]).rotate_key()
+            owner, parent = chance.choice(
+                [(root, None), (region, root), (zone, region), (branch, zone)]
+            )
+            owner.change_key(parent)
         elif action == 1:
             sync()
         elif action == 2:

@@ -57,7 +57,7 @@ def test_commits_change_only_the_scratch_state() -> None:
     root.write_policy("region", "concurrent")
     root.write_policy("region", "new", subject="policies/p2")
     controller_below(root, "other-control", "other")
-    root.rotate_key()
+    root.change_key()
     root.expel("other-control")
     base, first_offset = region.replayed(), len(region.commits)
     region.receive_from(root)

@@ -139,8 +139,8 @@ def test_domains_without_an_audit_stream_are_listed(tree: Tree) -> None:
     assert report.uncovered == [ZONE, "edge-a2"]
 
 
-def test_entries_remain_verifiable_after_key_rotation(tree: Tree) -> None:
-    tree.zone.rotate_key()
+def test_entries_remain_verifiable_after_key_change(tree: Tree) -> None:
+    tree.zone.change_key(tree.region)
     note(tree.zone, ZONE, "after")
     tree.settle()
     report = tree.verified(tree.export())

@@ -15,7 +15,7 @@ from typing import Any
 
 import grpc
 
-from controller.auth.key_proofs import create_proofs
+from controller.auth.key_proofs import create_proof
 from controller.pki.signing import Ed25519Signer
 from controller.sync.dialer import CHANNEL_OPTIONS, STABLE_AFTER_S
 from controller.sync.driver import monotonic_ms, wall_ms
@@ -70,7 +70,7 @@ class SimulatedZone:
         self._tls = ClientTls.from_credentials(
             credentials, credentials.controller_name(levels_up=1)
         )
-        self._proofs = tuple(create_proofs([self._signer], fingerprint(credentials.leaf)))
+        self._proofs = tuple(create_proof(self._signer, fingerprint(credentials.leaf)))
         self._addresses = layout.addresses(plan.parent)
         path = PeerPath()
         self._settings = SyncSessionSettings(

@@ -137,7 +137,7 @@ def format_root_chain(manifest: bundle_pb2.Manifest) -> str:
 @files_argument
 @option(
     "--exporter-key KEY",
-    "The exporter's public signing key (64 hexadecimal digits). A key from before a rotation also works.",
+    "The exporter's public signing key (64 hexadecimal digits). After a change, the granting key also works.",
     type=parse_public_key,
     required=True,
 )

@@ -17,6 +17,7 @@ from souverix.cli.output.times import time_ago
 from souverix.cli.requests import send
 from souverix.cli.results import Columns, build_field_columns, present, present_write
 from souverix.cli.session import Session
+from souverix.formats.bundle.root_chain import MAX_GENESIS_BYTES
 from souverix.formatting import format_count
 from souverix.settings.options import option
 from souverix.trust.bounded_files import read_bounded
@@ -64,14 +65,18 @@ BATCH_COLUMNS: Columns = {
     type=options.EnumChoice(domain_pb2.DomainKind),
 )
 @option("--master-of-record CONTROLLER", "The domain's master-of-record. Default: the child.")
+@option(
+    "--replace",
+    "Revoke the registered child's keys and CA, and trust these instead. Requires --reason.",
+)
 @autonomy_and_sync_options
 @options.reason_option
 @options.write_options
 def register_child(session: Session, ca_cert: Path | None, **option_values: Any) -> None:
     """Register a child controller from its public key. Use this where `join` cannot run, such as with an offline CA.
 
-    The command is safe to repeat: it never changes the keys, CA or settings of a registered child. To change settings
-    later, use `set authority`, `set domain` and `federation transfer-authority`.
+    The command is safe to repeat: only --replace changes the keys and CA of a registered child. To change its
+    settings, use `set authority`, `set domain` and `federation transfer-authority`.
 
     \b
     souverixctl federation register-child region-a --level regional --public-key 3b6a... --ca-cert region-a/ca.pem
@@ -82,27 +87,63 @@ def register_child(session: Session, ca_cert: Path | None, **option_values: Any)
             parse_pem(read_bounded(ca_cert, MAX_PEM_BYTES), MAX_CHAIN_LENGTH + 1)[0]
         )
     reply = send(session, request, option_values)
-    outcome = "registered" if reply.receipt.positions else "unchanged"
+    action = "replaced" if request.replace else "registered"
+    outcome = action if reply.receipt.positions else "unchanged"
     present_write(session, reply, f"{request.domain_id}: {outcome}")
 
 
-@group.command("rotate-key")
-@option("--dry-run", "Validate the request without changing anything.", "validate_only")
-def rotate_key(session: Session, **option_values: Any) -> None:
-    """Rotate the controller's signing key without downtime.
+@group.command("change-key")
+@click.argument("controller", metavar="[CONTROLLER]", required=False)
+@option(
+    "--grant KEY",
+    "Grant this public key, which CONTROLLER has printed.",
+    "public_key",
+    type=parse_public_key,
+)
+@option(
+    "--genesis FILE",
+    "For the root controller, the record in which the offline root key grants KEY.",
+    type=options.FILE,
+)
+@options.reason_option
+@options.write_options
+def change_key(session: Session, genesis: Path | None, **option_values: Any) -> None:
+    """Change a controller's signing key, in two steps. If the key was stolen, use revoke-controller instead.
 
-    The controller generates the new key, unless one has been staged next to the current key. The new key is shared only
-    with the controller's own replicas.
+    First run the command without arguments at the controller, which prints its next public key. Then grant that key as
+    an administrator of the parent domain. The old key signs until the grant arrives, by sync or in a bundle.
 
     \b
-    souverixctl federation rotate-key
+    souverixctl --context edge-zone-a1 federation change-key
+    souverixctl --context region-a federation change-key edge-zone-a1-control --grant 3b6a...
     """
-    reply = send(session, signing_key_pb2.RotateSigningKeyRequest(), option_values)
-    outcome = f"replaced by {reply.key_id}"
-    if option_values["validate_only"]:
-        outcome = "can be replaced (nothing was changed)"
-    text = f"{reply.controller}: key {reply.old_key_id} {outcome}"
-    present(session, reply, lambda: session.output.line(text))
+    controller, public_key = option_values["controller"], option_values["public_key"]
+    if not (controller or public_key or genesis):
+        _prepare_key(session, validate_only=option_values["validate_only"])
+        return
+    if not (controller and public_key):
+        raise click.UsageError("to grant a key, specify both CONTROLLER and --grant")
+    request = signing_key_pb2.GrantSigningKeyRequest(
+        genesis=read_bounded(genesis, MAX_GENESIS_BYTES) if genesis else b""
+    )
+    reply = send(session, request, option_values)
+    present_write(session, reply, f"{controller}: key {reply.key_id} granted")
+
+
+def _prepare_key(session: Session, *, validate_only: bool) -> None:
+    """Prints the public key that the controller wants to have granted."""
+    reply = send(
+        session, signing_key_pb2.PrepareSigningKeyRequest(), {"validate_only": validate_only}
+    )
+
+    def show() -> None:
+        status = f"{reply.controller} has key {reply.old_key_id}"
+        if reply.public_key:
+            session.output.line(reply.public_key.hex())
+            status += f"; key {reply.key_id} is waiting for its grant"
+        session.output.note(status)
+
+    present(session, reply, show)
 
 
 @group.command("revoke-controller")
@@ -113,12 +154,6 @@ def rotate_key(session: Session, **option_values: Any) -> None:
     "Invalidate events received at or after this time, given as a timestamp or a relative duration "
     "such as 6h, within the history retention period. Default: events that are already applied stay valid.",
     type=time_ago,
-)
-@option(
-    "--public-key KEY",
-    "New public key for the revoked controller. You can also grant one later with grant-key.",
-    "public_key",
-    type=parse_public_key,
 )
 @options.write_options
 def revoke_controller(session: Session, controller: str, **option_values: Any) -> None:
@@ -150,22 +185,6 @@ def revoke_controller(session: Session, controller: str, **option_values: Any) -
     if option_values["validate_only"]:
         session.output.note(f"dry run result: {outcome}")
     present_write(session, reply, outcome)
-
-
-@group.command("grant-key")
-@click.argument("controller", metavar="CONTROLLER")
-@click.argument("public_key", metavar="KEY", type=parse_public_key)
-@options.reason_option
-@options.write_options
-def grant_key(session: Session, **option_values: Any) -> None:
-    """Grant a signing key to a downstream controller. For a revoked controller, the key applies to its next
-    incarnation.
-
-    \b
-    souverixctl federation grant-key edge-zone-a1-control 3b6a...
-    """
-    reply = send(session, signing_key_pb2.GrantSigningKeyRequest(), option_values)
-    present_write(session, reply, f"{option_values['controller']}: key {reply.key_id} granted")
 
 
 @verbs.get.command("unapplied-batches")

@@ -55,7 +55,7 @@ def test_every_file_setting_is_covered(tmp_path: Path) -> None:
     assert len(declared) >= 15
     assert set(declared) <= {setting.rpartition(".")[2] for setting in named}
     assert {setting for setting, each in named.items() if each.is_secret} == {
-        "trust.signing_key", "trust.signing_key.next", "trust.bundle_key", "log.access.key",
+        "trust.signing_key", "trust.bundle_key", "log.access.key",
         "log.access.password_file", "tls.key", "ca.key", "ca.passphrase_file",
         "audit_receiver.identity", "webhooks.alerts.secret_file", "keys.shared", "keys.identity",
     }  # fmt: skip

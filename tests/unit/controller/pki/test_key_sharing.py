@@ -7,27 +7,32 @@ import contextlib
 import dataclasses
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from controller.eventlog.port import Leadership
 from controller.features import access, peers, policies
+from controller.features.peers.key_change import KeyChangeReconciler
 from controller.pki.key_sharing import POLL_INTERVAL_S, RECORD_NAME
 from controller.pki.key_store import KeyStore
 from controller.pki.signing import Ed25519Signer
 from souverix.v1 import signing_key_pb2
-from tests.federation_fixture import ROOT
+from tests.federation_fixture import ROOT, sign_planned_genesis
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.linked_federation import Tree
 from tools.lab.waiting import until
 
 FEATURES = (peers.install, access.install, policies.install)
+ROOT_KEY = Ed25519Signer.generate()
 
 
 @pytest.fixture
 async def replicas(tmp_path: Path) -> AsyncIterator[list[Controller]]:
     """Three replicas on one log, with the same first key. Only the first one runs."""
-    first = Tree(tmp_path).add(ROOT)
+    tree = Tree(tmp_path)
+    tree.root = ROOT_KEY
+    first = tree.add(ROOT)
     made = []
     async with contextlib.AsyncExitStack() as stack:
         for name in ("r1", "r2", "r3"):
@@ -43,42 +48,67 @@ async def replicas(tmp_path: Path) -> AsyncIterator[list[Controller]]:
         yield made
 
 
-async def rotate(leader: Controller) -> signing_key_pb2.RotateSigningKeyResponse:
-    request = signing_key_pb2.RotateSigningKeyRequest()
-    reply: signing_key_pb2.RotateSigningKeyResponse = await leader.api.rotate_signing_key(
+async def prepare(leader: Controller) -> signing_key_pb2.PrepareSigningKeyResponse:
+    request = signing_key_pb2.PrepareSigningKeyRequest()
+    reply: signing_key_pb2.PrepareSigningKeyResponse = await leader.api.prepare_signing_key(
         request, as_caller()
     )
     return reply
 
 
-async def test_standby_has_the_new_key_after_an_immediate_failover(
-    replicas: list[Controller],
+async def grant(leader: Controller, public_key: bytes) -> None:
+    genesis = sign_planned_genesis(ROOT_KEY, leader.state, public_key)
+    request = signing_key_pb2.GrantSigningKeyRequest(
+        controller=leader.name, public_key=public_key, genesis=genesis.SerializeToString()
+    )
+    await leader.api.grant_signing_key(request, as_caller())
+
+
+async def change_key(leader: Controller) -> signing_key_pb2.PrepareSigningKeyResponse:
+    reply = await prepare(leader)
+    await grant(leader, reply.public_key)
+    await leader.idle()
+    return reply
+
+
+@pytest.mark.parametrize("is_granted", [False, True])
+async def test_a_standby_completes_a_key_change_after_a_failover(
+    replicas: list[Controller], is_granted: bool
 ) -> None:
     leader, standby, _ = replicas
-    await standby.start(standby=True)
-    reply = await rotate(leader)
+    reply = await prepare(leader)
+    with patch.object(KeyChangeReconciler, "reconcile", return_value=None):
+        if is_granted:
+            await grant(leader, reply.public_key)
+        await standby.start(standby=True)
+        await leader.stop()
+        assert not standby.state.keys.is_retired(standby.name, ROOT, reply.old_key_id)
+    await until(lambda: standby.replica.is_leader, "the failover")
+    if not is_granted:
+        assert standby.replica.signer.key_id == reply.old_key_id
+        await grant(standby, reply.public_key)
 
-    await leader.stop()
-    await until(lambda: standby.replica.is_leader, "the fail-over")
-
-    assert standby.replica.signer.key_id == reply.key_id != reply.old_key_id
-    assert not standby.replica.signing_blocked
+    await until(
+        lambda: standby.state.keys.is_retired(standby.name, ROOT, reply.old_key_id),
+        "the retirement",
+    )
+    await standby.idle()
+    assert standby.replica.signer.key_id == reply.key_id
+    assert KeyStore(standby.directory).shared.encode().count(b"BEGIN PRIVATE KEY") == 1
 
 
 async def test_restarted_replica_gets_all_missed_keys(replicas: list[Controller]) -> None:
     leader, _, absent = replicas
     await leader.replica.keys.share(leader.replica.journal(), {"kept": b"1", "removed": b"2"})
-    replies = [await rotate(leader) for _ in range(3)]
+    replies = [await change_key(leader) for _ in range(3)]
     await leader.replica.keys.share(leader.replica.journal(), {"removed": None})
     await leader.stop()
 
     await absent.start()
 
-    assert (await rotate(absent)).old_key_id == replies[-1].key_id
-    assert dict(KeyStore(absent.directory).shared.entries) == {
-        "kept": b"1",
-        "rotation-incarnation": b"1",
-    }
+    assert (await change_key(absent)).old_key_id == replies[-1].key_id
+    store = KeyStore(absent.directory)
+    assert (store.get("kept"), store.get("removed")) == (b"1", None)
 
 
 async def test_a_standby_stores_new_keys_within_seconds(replicas: list[Controller]) -> None:
@@ -89,17 +119,14 @@ async def test_a_standby_stores_new_keys_within_seconds(replicas: list[Controlle
     await until(lambda: KeyStore(standby.directory).get("entry") == b"1", "the entry")
 
 
-async def test_concurrent_rotations_are_serialized(replicas: list[Controller]) -> None:
-    leader = replicas[0]
-    first, second = await asyncio.gather(rotate(leader), rotate(leader))
-    earlier, later = (first, second) if second.old_key_id == first.key_id else (second, first)
-    assert later.old_key_id == earlier.key_id
-    assert leader.replica.signer.key_id == later.key_id
+async def test_concurrent_requests_prepare_the_same_key(replicas: list[Controller]) -> None:
+    first, second = await asyncio.gather(prepare(replicas[0]), prepare(replicas[0]))
+    assert first.key_id == second.key_id != first.old_key_id
 
 
 async def test_leader_restores_a_lost_record(replicas: list[Controller]) -> None:
     leader, _, absent = replicas
-    reply = await rotate(leader)
+    reply = await change_key(leader)
     await leader.log.put_record(
         Leadership(leader.replica.journal().fencing_token), RECORD_NAME, b""
     )
@@ -121,7 +148,7 @@ async def test_joining_replica_needs_only_the_leaders_export(
     KeyStore(joined.directory).install(
         await leader.replica.keys.export(leader.replica.journal(), None)
     )
-    reply = await rotate(leader)
+    reply = await change_key(leader)
     await leader.stop()
 
     await joined.start()
@@ -131,7 +158,7 @@ async def test_joining_replica_needs_only_the_leaders_export(
 
 async def test_private_keys_are_never_stored_in_plaintext(replicas: list[Controller]) -> None:
     leader = replicas[0]
-    await rotate(leader)
+    await change_key(leader)
     key = leader.replica.signer.current.pem.splitlines()[1]
     stored = b"".join(path.read_bytes() for path in leader.log_path.parent.glob("log.sqlite*"))
     assert (await leader.log.get_record(RECORD_NAME))[:32] in stored

@@ -237,11 +237,11 @@ async def test_token_expires_when_past_events_are_invalidated() -> None:
         await collect(watch(root, changes), token)
 
 
-async def test_key_rotation_expires_a_token_only_if_it_invalidates_events() -> None:
+async def test_key_change_expires_a_token_only_if_it_invalidates_events() -> None:
     tree, changes = Tree(), Changes()
     token = (await collect(watch(tree.region, changes)))[-1].token
 
-    tree.zone.rotate_key()
+    tree.zone.change_key(tree.region)
     tree.region.receive_from(tree.zone)
     assert await collect(watch(tree.region, changes), token)
 

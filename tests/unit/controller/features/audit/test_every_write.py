@@ -334,7 +334,7 @@ async def write_federation(check: Auditor, top: Controller, federation: Federati
         )
     ]
     await check("PublishRootChain", "publish", "new_public_key", chain={"successions": chain})
-    await check("RotateSigningKey", "rotate", f"{top.signer.key_id} ->")
+    await check("PrepareSigningKey", "prepare", f"{top.signer.key_id} ->")
 
 
 async def test_each_write_has_a_complete_entry(tmp_path: Path, builder: CryptoSigner) -> None:

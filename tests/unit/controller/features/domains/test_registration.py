@@ -232,23 +232,29 @@ async def test_only_the_active_ca_of_the_parent_may_issue_a_child_ca(
     assert (await register(root, ca=authority_below(new, "zone", pki.made_at))).receipt.positions
 
 
-async def test_retry_does_not_undo_a_key_rotation(tree: Tree) -> None:
+async def test_retry_does_not_undo_a_key_change(tree: Tree) -> None:
     root, child = tree["global"], tree["a"]
-    rotated = await child.api.rotate_signing_key(signing_key_pb2.RotateSigningKeyRequest(), ALICE)
-    await until(lambda: root.state.keys.is_retired(child.name, child.signer.key_id), "the rotation")
-    for key in (child.signer.public_key, rotated.public_key):
+    prepared = await child.api.prepare_signing_key(
+        signing_key_pb2.PrepareSigningKeyRequest(), ALICE
+    )
+    grant = signing_key_pb2.GrantSigningKeyRequest(
+        controller=child.name, public_key=prepared.public_key
+    )
+    await root.api.grant_signing_key(grant, ALICE)
+    await until(
+        lambda: root.state.keys.is_retired(child.name, "a", child.signer.key_id), "the key change"
+    )
+    for key in (child.signer.public_key, prepared.public_key):
         assert not (await register(root, "a", public_key=key)).receipt.positions
 
 
 async def test_retry_does_not_revive_a_revoked_or_retired_child(tree: Tree) -> None:
     root = tree["global"]
     await register(root)
-    revoke = signing_key_pb2.RevokeControllerRequest(
-        controller="zone-control", reason="stolen", public_key=OTHER_KEY.public_key
-    )
-    await root.api.revoke_controller(revoke, ALICE)
-    with pytest.raises(WrongState, match="was revoked"):
-        await register(root)
+    await register(root, public_key=OTHER_KEY.public_key, replace=True, reason="stolen")
+    for replace in (False, True):
+        with pytest.raises(WrongState, match="was revoked"):
+            await register(root, replace=replace, reason="retry")
     assert not (await register(root, public_key=OTHER_KEY.public_key)).receipt.positions
 
     await root.api.retire_domain(

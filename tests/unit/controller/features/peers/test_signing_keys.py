@@ -20,7 +20,7 @@ from federation.events.aspects import NODE_SPEC, STREAM_SEALED
 from federation.events.chain import chain_start, extend_chain, seal
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
-from federation.events.incarnations import get_generation_end, is_valid_generation
+from federation.events.incarnations import get_generation_end
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import controller_pb2, node_pb2, signing_key_pb2
@@ -59,7 +59,7 @@ def sealing(**fields: object) -> signing_key_pb2.RevokeControllerRequest:
     return signing_key_pb2.RevokeControllerRequest(**fields)  # type: ignore[arg-type]
 
 
-async def test_seal_covers_all_applied_events_and_the_next_key_is_for_the_next_incarnation(
+async def test_seal_covers_all_applied_events(
     tree: Tree,
 ) -> None:
     body = node_pb2.NodeSpec(display_name="x")
@@ -68,11 +68,8 @@ async def test_seal_covers_all_applied_events_and_the_next_key_is_for_the_next_i
             lambda p, n=number: p.write(ZONE, f"nodes/n{n}", NODE_SPEC, body, principal="x")  # type: ignore[misc]
         )
     await tree.region.receive_from(tree.zone)
-    fresh = Ed25519Signer.generate()
 
-    reply = await tree.region.api.revoke_controller(
-        sealing(public_key=fresh.public_key), as_caller()
-    )
+    reply = await tree.region.api.revoke_controller(sealing(), as_caller())
 
     key = Key(ZONE, f"controllers/{ZONE_CONTROL}", STREAM_SEALED)
     sealed = tree.region.state.winner(key).body()  # type: ignore[union-attr]
@@ -84,10 +81,6 @@ async def test_seal_covers_all_applied_events_and_the_next_key_is_for_the_next_i
         0,
     )
     state = tree.region.state
-    [title] = state.keys.entitlements(ZONE_CONTROL, fresh.key_id)
-    assert title.domain == ZONE
-    assert is_valid_generation(title.first_incarnation)
-    assert title.first_incarnation > sealed.incarnation
     assert not state.validity.needs_rebuild
     [audited] = tree.region.audited("souverix.v1.SigningKeyService/RevokeController")
     assert audited.resource == f"domains/{ZONE}/controllers/{ZONE_CONTROL}"
@@ -105,8 +98,6 @@ async def test_validate_only_writes_nothing(tree: Tree) -> None:
         (sealing(controller="nobody"), NotFound),
         (sealing(controller="Not An Id"), InvalidWrite),
         (sealing(reason=""), InvalidWrite),
-        (sealing(public_key=b"short"), InvalidWrite),
-        (sealing(public_key=bytes(32)), InvalidWrite),
         (sealing(controller="global-control"), WrongState),
     ],
 )

@@ -9,7 +9,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from controller.auth.key_proofs import create_proofs
+from controller.auth.key_proofs import create_proof
 from controller.features.rotation.status import build_rotation_status, read_pending_csr, report_key
 from controller.fleet.trust import read_domain_trust
 from controller.pki.signing import Ed25519Signer
@@ -76,8 +76,8 @@ async def test_link_using_a_compromised_ca_requires_the_signing_key(tree: Tree) 
             "the thief's session",
         )
         await to_thread(tree.operator.start, ZONE, compromise_time=since)
-        copied = create_proofs([signer], fingerprint(real.leaf))
-        by_own_key = create_proofs([Ed25519Signer.generate()], fingerprint(leaf))
+        copied = create_proof(signer, fingerprint(real.leaf))
+        by_own_key = create_proof(Ed25519Signer.generate(), fingerprint(leaf))
         for call in (
             earlier,
             *(connect(metadata=tuple(each)) for each in ([], copied, by_own_key)),

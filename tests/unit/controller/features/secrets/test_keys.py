@@ -5,6 +5,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import AsyncIterator
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -13,6 +14,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 
 from controller.features.secrets.reconciler import SecretKeyReconciler
+from controller.fleet.replacement import write_replacement
 from controller.fleet.secret_keys import (
     count_exclusions,
     get_current_secret_key,
@@ -20,6 +22,7 @@ from controller.fleet.secret_keys import (
     wrapped_key,
 )
 from controller.pki.domain_keys import DomainKeys
+from controller.pki.key_store import KeyStore
 from controller.pki.secret_delivery import SecretDelivery
 from controller.pki.signing import Ed25519Signer
 from controller.replica.journal import RebuildRequired
@@ -223,13 +226,19 @@ async def test_stolen_seed_cannot_decrypt_keys_created_after_a_new_grant(tree: T
     stolen: Any = SimpleNamespace(shared=zone.replica.keys.store.shared)
     await zone.stop()
     granted = Ed25519Signer.generate()
-    (zone.directory / "key.pem").unlink()
-    granted.save(zone.directory / "key.pem")
-    zone.signer = None  # type: ignore[assignment]  # It reads the file.
-    revocation = signing_key_pb2.RevokeControllerRequest(
-        controller=zone.name, reason="stolen", public_key=granted.public_key
+    store = KeyStore(zone.directory)
+    store.replace(store.shared.with_changes(granted, {}))
+    await tree["a"].submit(
+        lambda p: write_replacement(
+            partial(p.write, principal="user:alice"),
+            p,
+            "zone",
+            granted.public_key,
+            None,
+            rotation_id="",
+            reason="stolen",
+        )
     )
-    await tree["a"].stub.RevokeController(revocation, metadata=PRINCIPAL)
     await until(lambda: count_exclusions(root.state, "global"), "the revocation")
     with suppress(RebuildRequired):  # The news can come before it serves.
         await zone.start()

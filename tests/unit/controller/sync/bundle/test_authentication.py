@@ -9,11 +9,9 @@ import pytest
 
 from controller.pki.signing import Ed25519Signer
 from controller.sync.bundle.authentication import open_bundle
-from federation.events.aspects import KEY_GRANT
 from federation.rules import key_proofs
 from federation.rules.key_proofs import KeyName, collect_endorsements
 from federation.state.state import FederationState
-from federation.writes.stream_revocation import build_key_grant
 from souverix.formats.bundle.errors import BundleErrorReason, InvalidBundle
 from souverix.formats.bundle.layout import encode_for_signing, header
 from souverix.internal.v1 import bundle_pb2
@@ -72,23 +70,29 @@ async def rejection(
 
 
 async def test_every_link_must_be_present_and_authentic(
-    root: MemoryController, zone: MemoryController, thief: Ed25519Signer
+    root: MemoryController, thief: Ed25519Signer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for _ in range(3):
-        zone.rotate_key()
+    region = controller_below(root, "region-control", "region")
+    zone = controller_below(region, CONTROLLER, DOMAIN)
+    island = controller_below(zone, "island-control", "island")
+    region.change_key(root)
+    zone.change_key(region)
     proof = proof_in(zone.state, zone.signer)
-    assert await rejection(root, zone.signer, proof) is None
-    assert await rejection(root, zone.signer, proof[::2]) is BundleErrorReason.KEY_UNKNOWN
-    assert await rejection(root, thief, proof) is BundleErrorReason.KEY_UNKNOWN
+    assert await rejection(island, zone.signer, proof) is None
+    assert await rejection(island, zone.signer, proof[:1]) is BundleErrorReason.KEY_UNKNOWN
+    assert await rejection(island, thief, proof) is BundleErrorReason.KEY_UNKNOWN
+    with monkeypatch.context() as patch:
+        patch.setattr(key_proofs, "MAX_ENDORSEMENTS", 1)
+        assert await rejection(island, zone.signer, proof) is BundleErrorReason.KEY_UNKNOWN
     proof[0].public_key = thief.public_key
-    assert await rejection(root, thief, proof) is BundleErrorReason.SIGNATURE_INVALID
+    assert await rejection(island, thief, proof) is BundleErrorReason.SIGNATURE_INVALID
 
 
 async def test_a_replaced_key_cannot_endorse_a_second_successor(
     root: MemoryController, zone: MemoryController, thief: Ed25519Signer
 ) -> None:
     forged = endorse(zone, thief)
-    zone.rotate_key()
+    zone.change_key(root)
     root.receive_from(zone)
     assert await rejection(root, thief, [forged]) is BundleErrorReason.KEY_REVOKED
 
@@ -98,21 +102,21 @@ async def test_an_old_endorsement_does_not_revive_a_revoked_key(
     root: MemoryController, zone: MemoryController, is_voided: bool
 ) -> None:
     granted = endorse(root, zone.signer)
-    zone.rotate_key()
+    zone.change_key(root)
     root.receive_from(zone)
     root.expel(CONTROLLER, {} if is_voided else None)
     proof = [*proof_in(zone.state, zone.signer), granted]
     assert await rejection(root, zone.signer, proof) is BundleErrorReason.KEY_REVOKED
 
 
-async def test_siblings_and_children_cannot_endorse_a_key(
+async def test_only_an_ancestor_can_endorse_a_key(
     root: MemoryController, zone: MemoryController, thief: Ed25519Signer
 ) -> None:
     sibling = controller_below(root, "sibling-control", "sibling")
     child = controller_below(zone, "child-control", "child")
     root.receive_from(zone)
     assert await rejection(root, thief, [endorse(root, thief)]) is None
-    for endorser in (sibling, child):
+    for endorser in (sibling, child, zone):
         assert (
             await rejection(root, thief, [endorse(endorser, thief)])
             is BundleErrorReason.KEY_UNKNOWN
@@ -131,32 +135,10 @@ async def test_a_grant_in_another_subtree_does_not_authenticate_a_bundle(
     assert await rejection(root, impostor.signer, []) is BundleErrorReason.KEY_UNKNOWN
 
 
-async def test_a_proof_is_limited_to_the_newest_endorsements(
-    root: MemoryController, zone: MemoryController, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for _ in range(3):
-        zone.rotate_key()
-    complete = proof_in(zone.state, zone.signer)
-    monkeypatch.setattr(key_proofs, "MAX_ENDORSEMENTS", 3)
-    assert await rejection(root, zone.signer, complete) is None
-    monkeypatch.setattr(key_proofs, "MAX_ENDORSEMENTS", 2)
-    assert await rejection(root, zone.signer, complete) is BundleErrorReason.KEY_UNKNOWN
-    assert proof_in(zone.state, zone.signer) == complete[:2]
-
-
 def test_a_proof_is_built_from_a_checkpoint_without_the_log(
     root: MemoryController, zone: MemoryController
 ) -> None:
-    zone.signer = Ed25519Signer.generate()
-    grant = build_key_grant(root.state, CONTROLLER, DOMAIN, zone.signer.public_key, root.now_ms)
-    grant.endorsement.CopyFrom(endorse(root, zone.signer))
-    root.submit(
-        lambda p: p.write(
-            DOMAIN, f"controllers/{CONTROLLER}", KEY_GRANT, grant, principal="user:alice"
-        )
-    )
-    zone.receive_from(root)
-    zone.rotate_key()
+    zone.change_key(root)
 
     original, empty = (
         FederationState(CONTROLLER, Ed25519Verifier(), root.root_signer.public_key)
@@ -169,5 +151,5 @@ def test_a_proof_is_built_from_a_checkpoint_without_the_log(
     store.store()
 
     proof = proof_in(store.restored(empty), zone.signer)
-    assert [link.signer for link in proof] == [CONTROLLER, root.name]
+    assert [link.signer for link in proof] == [root.name]
     assert proof == proof_in(zone.state, zone.signer)

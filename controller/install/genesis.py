@@ -1,0 +1,110 @@
+"""`souverix-controller genesis`, which runs on the machine that has the offline root key."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from controller.pki.signing import Ed25519Signer, check_public_key
+from controller.replica.genesis import create_genesis, create_later_genesis
+from controller.scheduling.steady_clock import wall_clock_ms
+from federation.errors import InvalidField
+from federation.rules.root_succession import InvalidRootChain, RootChain
+from souverix.formats.bundle.root_chain import (
+    MAX_CHAIN_BYTES,
+    MAX_GENESIS_BYTES,
+    InvalidRootFile,
+    read_chain,
+    read_genesis,
+)
+from souverix.internal.v1.facts_pb2 import Genesis
+from souverix.pkcs11.keys import as_signing_key, open_key, read_key_argument
+from souverix.pkcs11.options import ask_pin
+from souverix.pkcs11.uri import is_uri
+from souverix.trust.bounded_files import read_bounded
+from souverix.trust.durable_files import write_durably
+from souverix.trust.errors import TrustError
+from souverix.trust.keys import Ed25519Verifier, is_encrypted, read_signing_key
+
+_PATH = click.Path(path_type=Path)
+
+
+@click.command("genesis")
+@click.option(
+    "--root-key",
+    metavar="PATH",
+    required=True,
+    help="PEM file or PKCS#11 URI of the federation's root key.",
+)
+@click.option(
+    "--key", type=_PATH, help="PEM file containing the root controller's first signing key."
+)
+@click.option("--controller", help="ID of the root controller. Required with --key.")
+@click.option("--domain", default="global", show_default=True, help="ID of the root domain.")
+@click.option(
+    "--grant",
+    metavar="KEY",
+    type=bytes.fromhex,
+    help="The next public key, as printed by `souverixctl federation change-key`.",
+)
+@click.option("--previous", type=_PATH, help="The latest genesis record. Required with --grant.")
+@click.option("--chain", type=_PATH, help="The root key chain, if the root key has been rotated.")
+@click.option(
+    "--out", type=_PATH, required=True, help="File to write. Only --previous can be overwritten."
+)
+def genesis_command(
+    root_key: str,
+    key: Path | None,
+    controller: str | None,
+    domain: str,
+    grant: bytes | None,
+    previous: Path | None,
+    chain: Path | None,
+    out: Path,
+) -> None:
+    """Sign a genesis record, which grants the root controller's signing key, and print trust.root_public_key.
+
+    Use --key to create a federation, or --grant for a planned key change.
+    """
+    try:
+        root = _load_root_key(root_key)
+        if key and controller and not (grant or previous):
+            genesis = create_genesis(root, Ed25519Signer.load(key), controller, domain)
+        elif grant and previous and not key:
+            genesis = _grant_next_key(root, grant, previous, chain)
+        else:
+            raise click.UsageError(
+                "specify either --key and --controller, or --grant and --previous"
+            )
+        write_durably(out, genesis.SerializeToString(), replace=out == previous)
+    except (OSError, TrustError, InvalidField, InvalidRootChain, InvalidRootFile) as error:
+        raise click.ClickException(f"{error}; nothing was changed") from error
+    click.echo(root.public_key.hex())
+
+
+def _load_root_key(argument: str) -> Ed25519Signer:
+    if is_uri(data := read_key_argument(argument)):
+        return Ed25519Signer(as_signing_key(open_key(data, ask_pin)))
+    if not is_encrypted(data):
+        return Ed25519Signer.load(Path(argument))
+    passphrase = click.prompt(f"Passphrase of {argument}", hide_input=True, err=True)
+    return Ed25519Signer(read_signing_key(data, passphrase.encode()))
+
+
+def _grant_next_key(
+    root: Ed25519Signer, public_key: bytes, previous_file: Path, chain_file: Path | None
+) -> Genesis:
+    check_public_key("--grant", public_key)
+    previous = read_genesis(read_bounded(previous_file, MAX_GENESIS_BYTES))
+    successions = previous.successions
+    if chain_file is not None:
+        successions = read_chain(read_bounded(chain_file, MAX_CHAIN_BYTES)).successions
+    roots = RootChain(Ed25519Verifier(), root.public_key, successions)
+    if roots.current != root.public_key or not roots.is_genesis_valid(previous):
+        raise InvalidRootFile(
+            f"--root-key is not the current root key of {previous_file}; after a rotation, pass --chain"
+        )
+    return create_later_genesis(
+        root, public_key, [previous], wall_clock_ms(), successions, revokes_former_keys=False
+    )

@@ -1,0 +1,108 @@
+"""Completes a planned change of a controller's signing key.
+
+1. The controller generates the next key, and keeps signing with the old one.
+2. Its parent grants the next key in the current key generation, so that a revocation covers both keys. The
+   root controller writes its own grant, as a genesis that the offline root key has signed.
+3. When the grant arrives, the controller switches to the new key and destroys the old one.
+4. It writes a `KeyRetirement` with the old key's final position in each stream. Peers accept nothing beyond those.
+
+Invariant: a retirement covers every event in its writer's log that the old key has signed. Step 4 is derived from the
+state, so any leader can perform it, and repeats it if the invariant no longer holds. For example, a controller that is
+restored from an earlier backup signs with the old key until it learns of the change. Once it has a valid key again, a
+second retirement covers those events.
+"""
+
+from __future__ import annotations
+
+from federation.errors import InvalidField
+from federation.events.aspects import KEY_RETIREMENT
+from federation.events.identifiers import Identity, StreamId
+from federation.events.incarnations import FIRST_INCARNATION, get_generation
+from federation.rules.keys import compute_stream_digest
+from federation.rules.root_succession import genesis_hash
+from federation.rules.streams import get_own_stream
+from federation.state.state import FederationState
+from federation.writes.proposal import Proposal
+from federation.writes.root_replacement import get_genesis_key
+from souverix.internal.v1.facts_pb2 import Genesis, KeyRetirement
+
+
+def find_key_to_retire(
+    state: FederationState, identity: Identity, key_id: str, *, may_lack_events: bool
+) -> str:
+    """Returns the ID of a key that the active key `key_id` must retire now, or an empty string.
+
+    With `may_lack_events`, a key's first retirement waits, because it would void the events that peers have yet to
+    return after a restore.
+    """
+    keys, controller, domain = state.keys, identity.controller, identity.domain
+    replaced = keys.find_replaced_keys(controller, domain, key_id)
+    if not replaced:
+        return ""
+    for old_key_id in () if may_lack_events else sorted(replaced):
+        if not keys.is_retired(controller, domain, old_key_id):
+            return old_key_id
+    for stream in state.stream_directory.list_written_by(controller):
+        if overrun_keys := replaced & _find_overrun_keys(state, stream):
+            return min(overrun_keys)
+    return ""
+
+
+def needs_new_incarnation(state: FederationState, identity: Identity) -> bool:
+    """Returns whether peers reject the stream that would carry a retirement, because a retired key has extended it."""
+    stream = get_own_stream(identity.domain, identity.origin, KEY_RETIREMENT)
+    return stream in state.streams and bool(_find_overrun_keys(state, stream))
+
+
+def write_key_retirement(proposal: Proposal, old_key_id: str) -> None:
+    """Records the final positions of a replaced key. Errors from `Proposal.write` are propagated."""
+    state, controller, domain = (
+        proposal.state,
+        proposal.identity.controller,
+        proposal.identity.domain,
+    )
+    ends = sorted(
+        (compute_stream_digest(stream), last_sequence)
+        for stream in state.stream_directory.list_written_by(controller)
+        if (last_sequence := state.streams[stream].find_key_ends().get(old_key_id))
+    )
+    retirement = KeyRetirement(
+        controller=controller,
+        domain=domain,
+        key_id=old_key_id,
+        stream_digests=[digest for digest, _ in ends],
+        last_sequences=[last_sequence for _, last_sequence in ends],
+        time_ms=proposal.wall_ms,
+    )
+    subject, principal = f"controllers/{controller}", f"controller:{controller}"
+    proposal.write(domain, subject, KEY_RETIREMENT, retirement, principal=principal)
+
+
+def check_planned_genesis(
+    state: FederationState, identity: Identity, key_id: str, genesis: Genesis
+) -> None:
+    """Raises `InvalidField` unless the root key grants a successor to the root controller's key `key_id`."""
+    key, known = genesis.key, state.siblings(get_genesis_key(identity.domain))
+    if not state.keys.roots.is_genesis_valid(genesis):
+        raise InvalidField("genesis", "is not signed by this federation's current root key")
+    if (
+        key_id not in key.replaced_key_ids
+        or (key.first_incarnation or FIRST_INCARNATION) != get_generation(identity.incarnation)
+        or any(genesis_hash(write.body()) not in genesis.previous_hashes for write in known)
+    ):
+        raise InvalidField("genesis", "was not created from the latest genesis record")
+
+
+def write_planned_genesis(proposal: Proposal, genesis: Genesis, principal: str) -> None:
+    """Writes the grant of the root controller's next key. Errors from `Proposal.write` are propagated."""
+    proposal.write(*get_genesis_key(genesis.domain), genesis, principal=principal, context=())
+    proposal.close()
+
+
+def _find_overrun_keys(state: FederationState, stream: StreamId) -> set[str]:
+    """Returns the retired keys that have signed events of `stream` beyond their final positions."""
+    return {
+        key_id
+        for key_id, sequence in state.streams[stream].find_key_ends().items()
+        if state.keys.is_retired_before(stream, stream.domain, sequence, key_id, state.authority)
+    }
