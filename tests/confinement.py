@@ -81,8 +81,8 @@ def use_memory_grpc(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(attempts, "_run_in_thread", _run_inline)
     patch.setattr(
         attempts,
-        "_fetch_certificate",
-        lambda route, _: memory_channel.served_certificate(route.target),
+        "_fetch_chain",
+        lambda route, _: memory_channel.served_chain(route.target),
     )
 
 

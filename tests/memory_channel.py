@@ -303,12 +303,12 @@ def _listener_at(
     return server, server.listeners[address]
 
 
-def served_certificate(address: str) -> bytes:
-    """Returns a listener's leaf certificate in DER, without verifying it. Raises `ConnectionError`."""
+def served_chain(address: str) -> list[bytes]:
+    """Returns a listener's certificate chain in DER, without verifying it. Raises `ConnectionError`."""
     _, credentials = _listener_at(address, current_machine.get())
     if credentials is None:
         raise ConnectionError("the server does not use TLS")
-    return credentials.current().chain[0].public_bytes(Encoding.DER)
+    return [certificate.public_bytes(Encoding.DER) for certificate in credentials.current().chain]
 
 
 async def _answer(handler: Any, context: Context) -> None:

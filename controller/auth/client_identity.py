@@ -35,7 +35,6 @@ from controller.fleet.trust import (
     read_domain_trust,
     read_root_trust,
     resolve_issuer_chain,
-    trust_on_path,
 )
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import CERTIFICATE_AUTHORITY, RETIREMENT, REVOCATION, TPM_BINDING
@@ -57,7 +56,6 @@ from souverix.trust.errors import CertificateRejected, Reason
 from souverix.trust.files import Credentials, ReloadedCredentials
 from souverix.trust.identity import Kind
 from souverix.trust.lineage import get_lineage
-from souverix.trust.succession import MAX_WITHDRAWN_KEYS
 from souverix.v1.trust_pb2 import TrustBundle
 
 #: Capacity of the verified certificate cache, which is cleared when full. Exceeds any controller's connection count.
@@ -492,10 +490,10 @@ def build_trust_bundle(state_view: StateView, credentials: Credentials) -> Trust
     if not has_rotated(state_view, domain):
         return None
     bundle, trust = TrustBundle(), read_domain_trust(state_view, domain)
-    own_keys = [compute_certificate_key_hash(ca) for ca in credentials.ca_chain]
+    own_key = compute_certificate_key_hash(credentials.ca_chain[0])
     # During a rotation, the controller issues from the new CA before its own certificate has been reissued. Its own
     # chain is outdated until then and must not be distributed.
-    if not (trust and trust.is_rotating) or own_keys[0] in map(
+    if not (trust and trust.is_rotating) or own_key in map(
         compute_certificate_key_hash, trust.certificates[:1]
     ):
         bundle.authorities.extend(
@@ -506,12 +504,6 @@ def build_trust_bundle(state_view: StateView, credentials: Credentials) -> Trust
     if (root_trust := read_root_trust(state_view, domain)) is not None:
         bundle.roots.extend(root_trust.fact.roots)
         bundle.successions.extend(root_trust.fact.successions)
-    withdrawn_keys = (
-        key for domain_trust in trust_on_path(state_view, domain) for key in domain_trust.withdrawn
-    )
-    bundle.withdrawn_keys.extend(
-        [key for key in withdrawn_keys if key not in own_keys][-MAX_WITHDRAWN_KEYS:]
-    )
     return bundle
 
 

@@ -43,6 +43,7 @@ from souverix.join.pending_key import load_or_create_pending_key
 from souverix.join.token import Token, read_token_options, token_options
 from souverix.settings.commands import StrictCommand
 from souverix.settings.options import option
+from souverix.trust.anchors import get_ca_refs
 from souverix.trust.ca import IssuingCa, new_csr
 from souverix.trust.certificates import fingerprint, parse_der
 from souverix.trust.errors import TrustError
@@ -235,7 +236,8 @@ def verify_grant(
 ) -> tuple[IssuingCa, tuple[x509.Certificate, ...]]:
     """Verifies the parent's grant against the token, and returns the new CA and the roots. Raises `JoinRejected`."""
     try:
-        roots = PinnedRoots.from_token(token).select_trusted(
+        pinned_roots = PinnedRoots.from_token(token)
+        roots = pinned_roots.select_trusted(
             [parse_der(der) for der in grant.roots], grant.successions
         )
         chain = [parse_der(der) for der in grant.certificates[:-1]]
@@ -249,6 +251,8 @@ def verify_grant(
         raise JoinRejected(
             f"the parent's join response is for domain {' > '.join(ca.path)}, which does not match the token"
         )
+    if not pinned_roots.cas.accepts(get_ca_refs(ca.certificates)):
+        raise JoinRejected("the join response was signed by a CA that has been replaced")
     return ca, roots
 
 

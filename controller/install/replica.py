@@ -55,6 +55,7 @@ from souverix.join.replica import download_replica_backup
 from souverix.join.token import Token
 from souverix.payloads.errors import PayloadError
 from souverix.settings.addresses import advertised_address, is_loopback, join_host_port, parse_host
+from souverix.trust.anchors import get_ca_refs
 from souverix.trust.ca import IssuingCa
 from souverix.trust.certificates import fingerprint, parse_pem
 from souverix.trust.files import write_file
@@ -224,7 +225,10 @@ def _install(
 def check_origin(ca: IssuingCa, files: dict[str, bytes], token: Token) -> None:
     """Raises `JoinRejected` unless the CA chains to the token's root CA or to a successor of that root."""
     bundle = TrustBundle.FromString(files.get(TRUST_BUNDLE, b""))
-    PinnedRoots.from_token(token).select_trusted(ca.certificates[-1:], bundle.successions)
+    pinned_roots = PinnedRoots.from_token(token)
+    pinned_roots.select_trusted(ca.certificates[-1:], bundle.successions)
+    if not pinned_roots.cas.accepts(get_ca_refs(ca.certificates)):
+        raise JoinRejected("the join response contains a CA that has been replaced")
 
 
 def check_key_possession(ca: IssuingCa, files: dict[str, bytes], recipient: bytes) -> None:

@@ -22,6 +22,7 @@ from controller.scheduling.tasks import cancel_and_wait
 from controller.sync.driver import SessionDriver, wall_ms
 from controller.sync.links import Links
 from controller.sync.log_search import search_log
+from controller.sync.parent_tls import build_parent_tls
 from controller.sync.pending_grants import (
     admit_command,
     check_grant_received,
@@ -42,7 +43,6 @@ from souverix.internal.v1 import sync_pb2, sync_pb2_grpc
 from souverix.tasks import spawn
 from souverix.transport.path import MAX_WINDOW_BYTES
 from souverix.trust.certificates import fingerprint
-from souverix.trust.channels import ClientTls
 from souverix.trust.errors import Reason
 from souverix.trust.files import Credentials
 from souverix.v1 import authority_pb2
@@ -276,7 +276,7 @@ class ParentDialer:
         # The parent's expected server name is derived from this controller's certificate, one domain level up.
         tls, proofs, signer = None, [], self._replica.signer
         if credentials is not None:
-            tls = ClientTls.from_credentials(credentials, credentials.controller_name(levels_up=1))
+            tls = build_parent_tls(self._replica, credentials)
             proofs = create_proof(signer, fingerprint(credentials.leaf))
 
         def close_on_strategy_change(applied_commit: AppliedCommit) -> None:

@@ -13,13 +13,13 @@ import grpc
 from controller.config.sections import ParentSection
 from controller.replica.replica import Replica
 from controller.sync.links import Links
+from controller.sync.parent_tls import tls_to_parent
 from controller.sync.strategy import get_effective_sync_strategy
 from souverix.dial.dialer import Dialer
 from souverix.payloads.download import OPTIONS, download, find_delta
 from souverix.payloads.errors import PayloadUnavailable
 from souverix.payloads.files import PayloadChunks
 from souverix.payloads.link_limits import NO_LIMITS, LinkLimits
-from souverix.trust.channels import ClientTls
 from souverix.v1 import authority_pb2, payload_pb2, payload_pb2_grpc
 
 #: Timeout for an ownership query. It allows for connection setup over several consecutive satellite links.
@@ -112,11 +112,3 @@ class ParentPayloadClient:
             await addresses.load()
         session_address = session.address if session is not None else ""
         return sorted(addresses.current, key=lambda address: address != session_address)
-
-
-def tls_to_parent(replica: Replica) -> ClientTls | None:
-    """Returns the current TLS settings for connections to the parent, or None if TLS is disabled."""
-    if replica.credentials is None:
-        return None
-    credentials = replica.credentials.current
-    return ClientTls.from_credentials(credentials, credentials.controller_name(levels_up=1))

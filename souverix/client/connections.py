@@ -7,14 +7,15 @@ import threading
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
 import grpc
 
-from souverix.client.contexts import DEFAULT_TIMEOUT_S, Context
+from souverix.client.contexts import DEFAULT_TIMEOUT_S, Context, TlsMaterial
 from souverix.client.errors import BadInput
+from souverix.client.pin_files import ContextVerifier
 from souverix.dial.attempts import DENIED_BY_PROXY, LOCAL_CLOCK_SUFFIX, NO_TLS
 from souverix.dial.dialer import Connection, Dialer, Unreachable
 from souverix.dial.validity import CLIENT_CERTIFICATE_PREFIX
@@ -35,12 +36,18 @@ _CHANNEL_OPTIONS = (
 
 @dataclass(frozen=True, slots=True)
 class _Tls:
-    credentials: grpc.ChannelCredentials
+    material: TlsMaterial
     server_name: str | None
-    chain_pem: bytes | None = field(repr=False)
+    verifier: ContextVerifier
 
-    def channel_credentials(self) -> grpc.ChannelCredentials:
-        return self.credentials
+    @property
+    def chain_pem(self) -> bytes | None:
+        return self.material.chain_pem
+
+    def channel_credentials(self, anchor_pem: str = "") -> grpc.ChannelCredentials:
+        return grpc.ssl_channel_credentials(
+            anchor_pem.encode() or self.material.roots_pem, self.material.key_pem, self.chain_pem
+        )
 
 
 class _Credentials(NamedTuple):
@@ -59,12 +66,9 @@ def _read_credentials_version(context: Context) -> object:
 
 
 def _load_tls(context: Context) -> _Tls | None:
-    credentials, chain = context.credentials(), context.tls_files()[0]
-    if credentials is None:
+    if (material := context.credentials()) is None:
         return None
-    return _Tls(
-        credentials, context.server_name or None, Path(chain).read_bytes() if chain else None
-    )
+    return _Tls(material, context.server_name or None, ContextVerifier(context, material))
 
 
 class Connections:

@@ -13,8 +13,6 @@ from pathlib import Path
 from typing import Any, NamedTuple, Self
 from urllib.parse import quote
 
-import grpc
-
 from souverix.client.errors import BadInput
 from souverix.client.reasons import AUDIT_METADATA
 from souverix.formatting import parse_duration_ms
@@ -35,6 +33,9 @@ _ENVIRONMENT_FIELDS = (
     "server_name",
 )
 
+#: The file in a TLS directory that contains the time of the next renewal check, in seconds since the epoch.
+SCHEDULE_FILE = ".next-renewal"
+
 DEFAULT_TIMEOUT_S = 10
 
 # A controller has only a few replicas, so more addresses are a mistake.
@@ -49,6 +50,15 @@ _PRINCIPAL = re.compile(r"[a-z]+:[!-~]{1,128}")
 _TOKEN = re.compile(r"[A-Za-z0-9_-]+\.[A-Za-z0-9_-]+\.[A-Za-z0-9_-]+")
 # The TOML value types that are accepted for each field annotation.
 _TYPES: Mapping[object, tuple[type, ...]] = {"str": (str,), "bool": (bool,), "float": (int, float)}
+
+
+@dataclass(frozen=True, slots=True)
+class TlsMaterial:
+    """The contents of a context's TLS files. Token authentication has no key or chain."""
+
+    roots_pem: bytes
+    key_pem: bytes | None = field(repr=False)
+    chain_pem: bytes | None = field(repr=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -71,7 +81,7 @@ class Context:
     token_file: str = ""
     #: An OIDC token, for applications that act on behalf of several users. Not allowed in the contexts file.
     token: str = field(default="", repr=False)
-    #: DNS name to verify in the server certificate. Defaults to the host in `server`.
+    #: DNS name to verify in the server certificate. Defaults to the domain that first answered at `server`.
     server_name: str = ""
     #: How long to wait for a response to start. Extended automatically on slow links. A value below the default also
     #: limits the time to connect.
@@ -129,7 +139,7 @@ class Context:
             ca = os.path.join(self.tls, "roots.pem")
         return cert, key, ca
 
-    def credentials(self) -> grpc.ChannelCredentials | None:
+    def credentials(self) -> TlsMaterial | None:
         """Reads the TLS files. Returns None without TLS. Raises BadInput."""
         cert, key, ca = self.tls_files()
         if (self.token or self.token_file) and (cert or not ca):
@@ -158,7 +168,7 @@ class Context:
                     ssl_context.load_cert_chain(cert, key, password="")
             key_pem = _read_secret(key) if key else None
             chain = key_pem if cert == key else Path(cert).read_bytes()
-            return grpc.ssl_channel_credentials(Path(ca).read_bytes(), key_pem, chain)
+            return TlsMaterial(Path(ca).read_bytes(), key_pem, chain)
         except OSError as error:
             files = ", ".join(dict.fromkeys(file for file in (cert, key, ca) if file))
             raise BadInput(

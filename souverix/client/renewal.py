@@ -18,14 +18,14 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
-from souverix.client.contexts import Context, ContextsFile
+from souverix.client.contexts import SCHEDULE_FILE, Context, ContextsFile
 from souverix.client.errors import BadInput, ClientError
+from souverix.client.pin_files import find_context_pins
+from souverix.trust.ca_pins import CaRef
 
 if TYPE_CHECKING:
     from souverix.trust.files import Credentials
-
-#: Contains the time of the next check, in seconds since the epoch.
-SCHEDULE_FILE = ".next-renewal"
+    from souverix.v1.trust_pb2 import TrustBundle
 
 #: Maximum interval between checks. A failing renewal delays at most one command per interval.
 CHECK_INTERVAL_S = 3600.0
@@ -35,6 +35,9 @@ TRUST_BUNDLE_TIMEOUT_S = 5.0
 
 #: How long an automatic renewal waits for a leader. Kept short for the same reason; the next check tries again.
 MAX_RETRY_FOR_S = 2.0
+
+#: Size limit for the description of a downstream CA. Enough for the longest certificate chain.
+MAX_CA_PATH_BYTES = 1024
 
 #: Minimum interval between failed renewals.
 MIN_RETRY_DELAY_S = 1.0
@@ -80,7 +83,7 @@ class Renewer:
     def apply_ca_rotations(self, warn: Callable[[str], None]) -> bool:
         """Installs new root and CA certificates, and renews the user certificate if its CA has been rotated out.
 
-        Returns whether any file changed. Failures are reported through `warn` instead of being raised.
+        Returns whether the credentials or a downstream CA changed. Failures are reported through `warn`.
         """
         from souverix.trust.errors import TrustError
         from souverix.trust.files import TrustFiles
@@ -90,15 +93,15 @@ class Renewer:
         files = TrustFiles.in_directory(self._directory)
         try:
             with _lock_schedule_file(self._directory, wait=True):
-                credentials = files.read()
+                credentials, has_new_pins = files.read(), False
                 try:
-                    self._sync_trust_bundle(self._context, credentials)
+                    has_new_pins = self._sync_trust_bundle(self._context, credentials)
                 except ClientError as error:
                     warn(
                         "failed to apply the CA rotation to the certificate of "
                         f"{credentials.identity.principal}: {error}"
                     )
-                return files.read() != credentials
+                return has_new_pins or files.read() != credentials
         except (ClientError, TrustError) as error:
             warn(
                 f"failed to apply the CA rotation to the certificate in {self._context.tls}: {error}"
@@ -148,10 +151,10 @@ class Renewer:
                 warn(f"your certificate expires at {expiry}, and renewal failed: {error}")
         return _compute_check_delay_s(credentials)
 
-    def _sync_trust_bundle(self, context: Context, credentials: Credentials) -> None:
+    def _sync_trust_bundle(self, context: Context, credentials: Credentials) -> bool:
         """Installs the controller's trust bundle, then tells the controller which certificates are now installed.
 
-        Raises `ClientError` or `TrustError`.
+        Returns whether a downstream CA has a new generation. Raises `ClientError` or `TrustError`.
         """
         from souverix.trust.files import TrustFiles
         from souverix.trust.succession import (
@@ -164,9 +167,11 @@ class Renewer:
 
         with suppress(BadInput):  # Any controller can provide roots and chains.
             context = _find_issuer_context(context, credentials)
+        has_new_pins = False
         for _ in range(2):
             request = GetTrustBundleRequest(held=summarize_installed_trust(credentials))
-            bundle = self._call(context, request).bundle
+            bundle, has_risen = self._fetch_trust_bundle(context, request)
+            has_new_pins |= has_risen
             new_credentials = apply_trust_bundle(credentials, bundle)
             write_credentials(
                 TrustFiles.in_directory(self._directory), credentials, new_credentials
@@ -174,8 +179,33 @@ class Renewer:
             if must_renew(new_credentials, bundle):
                 new_credentials = self._renew(context, new_credentials)
             if new_credentials == credentials:
-                return
+                break
             credentials = new_credentials
+        return has_new_pins
+
+    def _fetch_trust_bundle(self, context: Context, request: Any) -> tuple[TrustBundle, bool]:
+        """Fetches the trust bundle and pins the downstream CAs. Also returns whether their generations have risen.
+
+        The CAs are ranked under the sender's own, so that a thief's claims end with its replacement. The sender is
+        known only if its pin was the same before and after the call.
+        """
+        file, server = find_context_pins(context)
+        for _ in range(2):
+            before = file.read().anchors.get(server)
+            reply = self._call(context, request)
+            if not reply.descendants:
+                break
+            with file.update() as pins:
+                after, old_generations = pins.anchors.get(server), pins.get_generations()
+                if before and after and before.cas == after.cas and pins.accepts(after.cas):
+                    for path in reply.descendants:
+                        cas = (
+                            CaRef(ca.domain, ca.generation, ca.key_sha256.hex()) for ca in path.cas
+                        )
+                        if path.ByteSize() <= MAX_CA_PATH_BYTES:
+                            pins.learn((*after.cas, *cas))
+                    return reply.bundle, pins.get_generations() != old_generations
+        return reply.bundle, False
 
     def _renew(self, context: Context, credentials: Credentials) -> Credentials:
         """Generates a key, requests a certificate for it and stores both. Raises `ClientError`, `TrustError`."""

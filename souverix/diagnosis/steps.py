@@ -247,6 +247,9 @@ class RouteProbe:
                 f"the server does not respond to plaintext connections ({cause})",
                 fix,
             )
+        if cause.startswith(attempts.UNTRUSTED_SERVER):
+            fix = "see docs/security/certificates.md#how-clients-verify-a-controller"
+            return CheckFailed(CheckStep.TLS, cause, fix)
         if attempts.LOCAL_CLOCK_SUFFIX in cause:
             fix = f"{_SET_CLOCK}; if the clocks are correct, replace the CA that issued the server certificate"
             return CheckFailed(CheckStep.CLOCK, cause, fix)

@@ -21,6 +21,7 @@ from souverix.dial.limits import CHANNEL_OPTIONS, CONNECT_TIMEOUT_S
 from souverix.dial.proxies import join_host_port, parse_ip, split_host_port
 from souverix.dial.routes import Route
 from souverix.dial.validity import find_validity_problem
+from souverix.dial.verifiers import ServerVerifier, TrustAnchor
 
 T = TypeVar("T")
 
@@ -49,6 +50,12 @@ _NOT_VALID = re.compile(r"certificate (has expired|is not yet valid)")
 #: Matches gRPC's errors for a connection closed by the server, for example because it rejected the client certificate.
 CONNECTION_CLOSED = re.compile(r"Socket closed|reset by peer|Broken pipe|End of TCP stream|_ALERT_")
 
+#: Failure cause prefix for a chain that the `ServerVerifier` rejected.
+UNTRUSTED_SERVER = "the server is not trusted: "
+
+#: Matches the failure causes after which another anchor may help: an unknown or expired CA, or another server name.
+_ANCHOR_FAILED = re.compile(r"verif(y|ication)|peer name|the server certificate", re.IGNORECASE)
+
 #: Matches a proxy's HTTP error status in gRPC and `http.client` errors.
 _PROXY_STATUS = re.compile(r"(?:proxy returned response code|Tunnel connection failed:) (\d{3})")
 
@@ -60,6 +67,10 @@ class Tls(Protocol):
     """Client-side TLS configuration."""
 
     @property
+    def verifier(self) -> ServerVerifier | None:
+        """Chooses the CA to trust, or None to trust the configured CAs."""
+
+    @property
     def server_name(self) -> str | None:
         """The DNS name required in the server certificate, or None to use the host of the configured address."""
 
@@ -67,8 +78,8 @@ class Tls(Protocol):
     def chain_pem(self) -> bytes | None:
         """The client certificate chain, or None to connect without a client certificate."""
 
-    def channel_credentials(self) -> grpc.ChannelCredentials:
-        """Returns the credentials for a new channel."""
+    def channel_credentials(self, anchor_pem: str = "") -> grpc.ChannelCredentials:
+        """Returns the credentials for a new channel, which trusts only `anchor_pem` if it is set."""
 
 
 class ConnectionAttempt(Protocol):
@@ -79,6 +90,9 @@ class ConnectionAttempt(Protocol):
 
     async def failure(self) -> str:
         """Returns the reason why the attempt failed."""
+
+    async def retry(self, cause: str) -> bool:
+        """Restarts a failed attempt if it can overcome the cause. Returns whether it did."""
 
     async def close(self) -> None:
         """Abandons the attempt."""
@@ -100,7 +114,11 @@ def resolve(address: str) -> Future[list[str]]:
 
 
 class ChannelAttempt:
-    """Connects a gRPC channel: a blocking channel if `is_blocking` is set, otherwise a `grpc.aio` channel."""
+    """Connects a gRPC channel: a blocking channel if `is_blocking` is set, otherwise a `grpc.aio` channel.
+
+    If the server's CA is not pinned yet, or the pin fails, the attempt fetches the server's chain once without sending
+    credentials, and connects with the anchor that the verifier derives from it.
+    """
 
     def __init__(self, route: Route, tls: Tls | None, options: Options, is_blocking: bool) -> None:
         channel_options: dict[str, Any] = {**CHANNEL_OPTIONS, **dict(options)}
@@ -112,24 +130,54 @@ class ChannelAttempt:
             if route.proxy.authorization:
                 header = f"Proxy-Authorization:{route.proxy.authorization}"
                 channel_options["grpc.http_connect_headers"] = header
-        api: Any = grpc if is_blocking else grpc.aio
-        if tls is None:
-            self.channel = api.insecure_channel(route.target, list(channel_options.items()))
-        else:
-            name = tls.server_name or route.address.rpartition(":")[0]
-            channel_options["grpc.ssl_target_name_override"] = name
-            # The explicit scheme prevents a host named "unix" from being parsed as a scheme.
-            self.channel = api.secure_channel(
-                f"dns:///{route.target}", tls.channel_credentials(), list(channel_options.items())
-            )
+        self._options = channel_options
+        self._route = route
         self._is_blocking = is_blocking
         self._tls = tls
+        self._name = (tls.server_name if tls else None) or route.address.rpartition(":")[0]
+        self._verifier = verifier = tls.verifier if tls else None
+        self._anchor: TrustAnchor | None = None
+        self._fetch: Future[TrustAnchor] | None = None
+        #: None while the server's chain is being fetched.
+        self.channel: Any = None
+        anchor = verifier.find_anchor() if verifier else None
+        if verifier is None or (anchor is not None and verifier.accepts(anchor)):
+            self._open(anchor)
+        else:
+            self._start_fetch(verifier)
+
+    def _open(self, anchor: TrustAnchor | None) -> None:
+        api: Any = grpc if self._is_blocking else grpc.aio
+        self._anchor, target = anchor, self._route.target
+        if self._tls is None:
+            self.channel = api.insecure_channel(target, list(self._options.items()))
+            return
+        self._options["grpc.ssl_target_name_override"] = (
+            anchor.server_name if anchor else self._name
+        )
+        credentials = self._tls.channel_credentials(anchor.pem if anchor else "")
+        # The explicit scheme prevents a host named "unix" from being parsed as a scheme.
+        self.channel = api.secure_channel(
+            f"dns:///{target}", credentials, list(self._options.items())
+        )
+
+    def _start_fetch(self, verifier: ServerVerifier) -> None:
+        self.channel = None
+        self._fetch = _run_in_thread(
+            lambda: verifier.verify(_fetch_chain(self._route, CONNECT_TIMEOUT_S), self._name)
+        )
 
     def outcome(self, connect: bool = True) -> bool | None:
         """Returns whether the channel has connected, or None if it is still connecting.
 
         If `connect` is false, a disconnected channel does not try to reconnect.
         """
+        if self.channel is None:
+            if self._fetch is None or not self._fetch.done():
+                return None
+            if self._fetch.exception() is not None:
+                return False
+            self._open(self._fetch.result())
         if self._is_blocking:
             # The public `subscribe` API starts a thread that delays `close` by 0.2 s, which would double the run time
             # of a CLI command.
@@ -142,6 +190,10 @@ class ChannelAttempt:
 
     async def failure(self) -> str:
         """Returns the reason why the connection failed. gRPC reports the reason only as the error of an RPC."""
+        if self._fetch is not None and (fetch_error := self._fetch.exception()) is not None:
+            if isinstance(fetch_error, OSError) or _NOT_VALID.search(str(fetch_error)):
+                return describe_connect_error(fetch_error)
+            return f"{UNTRUSTED_SERVER}{fetch_error}"
         try:
             await maybe_await(
                 self.channel.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=1)
@@ -153,16 +205,29 @@ class ChannelAttempt:
             return cause
         return "connection failed"
 
+    async def retry(self, cause: str) -> bool:
+        """Fetches the server's chain if the pinned anchor has failed. Returns whether it did."""
+        if self._verifier is None or self._fetch is not None or not _ANCHOR_FAILED.search(cause):
+            return False
+        await self.close()
+        self._start_fetch(self._verifier)
+        return True
+
+    def is_trusted(self) -> bool:
+        """Returns whether the connected server's CA is still trusted."""
+        return self._verifier is None or self._verifier.accepts(self._anchor)
+
     async def close(self) -> None:
         """Closes the channel."""
-        await maybe_await(self.channel.close())
+        if self.channel is not None:
+            await maybe_await(self.channel.close())
 
 
 class CertificateAttempt:
     """Fetches a server's DER certificate with an unverified TLS handshake. No application data is sent."""
 
     def __init__(self, route: Route, timeout_s: float) -> None:
-        self.certificate = _run_in_thread(lambda: _fetch_certificate(route, timeout_s))
+        self.certificate = _run_in_thread(lambda: _fetch_chain(route, timeout_s)[0])
 
     def outcome(self) -> bool | None:
         """Returns whether the certificate was fetched, or None if the handshake is still in progress."""
@@ -171,6 +236,10 @@ class CertificateAttempt:
     async def failure(self) -> str:
         """Returns the reason why the handshake failed."""
         return describe_connect_error(self.certificate.exception())
+
+    async def retry(self, cause: str) -> bool:
+        """Returns False, because the handshake has no alternative."""
+        return False
 
     async def close(self) -> None:
         """Does nothing, because the thread exits when its timeout expires."""
@@ -230,17 +299,18 @@ def connect(route: Route, timeout_s: float) -> socket.socket:
     return tunnel.sock
 
 
-def _fetch_certificate(route: Route, timeout_s: float) -> bytes:
-    """Returns the server's DER certificate without verifying it. Raises `OSError`."""
+def _fetch_chain(route: Route, timeout_s: float) -> list[bytes]:
+    """Returns the server's DER certificates, leaf first, without verifying them. Raises `OSError`."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
     with connect(route, timeout_s) as tcp_socket, context.wrap_socket(tcp_socket) as tls_socket:
-        certificate = tls_socket.getpeercert(binary_form=True)
-    if certificate is None:
+        # `SSLSocket` exposes this method only since Python 3.13.
+        chain = vars(tls_socket)["_sslobj"].get_unverified_chain()
+    if not chain:
         raise OSError("the server did not present a certificate")
-    return certificate
+    return [ssl.PEM_cert_to_DER_cert(certificate.public_bytes()) for certificate in chain]
 
 
 def _explain_cause(cause: str) -> str:

@@ -76,8 +76,8 @@ class Connection:
         return self._attempt.channel
 
     def is_ready(self) -> bool:
-        """Returns whether gRPC still considers the channel connected."""
-        return bool(self._attempt.outcome(connect=False))
+        """Returns whether gRPC still considers the channel connected, and the server's CA has not been superseded."""
+        return bool(self._attempt.outcome(connect=False)) and self._attempt.is_trusted()
 
     async def __aenter__(self) -> Connection:
         return self
@@ -149,13 +149,13 @@ class Dialer:
         attempt = ChannelAttempt(route, tls, self._options, self._is_blocking)
         start_s = time.monotonic()
         try:
-            while (outcome := attempt.outcome()) is None:
+            while not (outcome := attempt.outcome()):
+                if outcome is False and not await attempt.retry(cause := await attempt.failure()):
+                    raise Unreachable({str(route): cause}, timed_out=False)
                 if time.monotonic() > start_s + timeout_s:
                     causes = {str(route): f"timed out after {timeout_s:g} s"}
                     raise Unreachable(causes, timed_out=True)
                 await self._pause(start_s)
-            if not outcome:
-                raise Unreachable({str(route): await attempt.failure()}, timed_out=False)
         except BaseException:
             await attempt.close()
             raise
@@ -245,8 +245,10 @@ class Dialer:
                             route, running_attempts, now_s - since_s, since_s >= start_s
                         )
                         return route, attempt
-                    if outcome is not None:
-                        causes[str(route)] = await attempt.failure()
+                    if outcome is False and not await attempt.retry(
+                        cause := await attempt.failure()
+                    ):
+                        causes[str(route)] = cause
                         await running_attempts.pop(route).attempt.close()
                         race.record_failure(route)
                 # A slow DNS lookup delays the other addresses no longer than a hanging connection would.

@@ -1,7 +1,7 @@
 """Client for a controller's enrollment listener, used by callers that have no valid certificate.
 
 A token is sent only after the server has proved that it is the controller of the token's domain, with a certificate
-that chains to a root CA pinned by the operator.
+that chains to a root CA pinned by the operator, through CAs that are no older than the token.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any, TypeVar
 
@@ -28,6 +28,8 @@ from souverix.dial.routes import MAX_TARGETS, Route
 from souverix.dial.status import get_error_info
 from souverix.join.errors import JoinRejected, JoinUnavailable
 from souverix.join.token import Token
+from souverix.trust.anchors import build_anchor
+from souverix.trust.ca_pins import CaPins, CaRef
 from souverix.trust.certificates import (
     fingerprint,
     get_dns_names,
@@ -37,7 +39,7 @@ from souverix.trust.certificates import (
 )
 from souverix.trust.channels import ClientTls
 from souverix.trust.errors import TrustError
-from souverix.trust.identity import Kind, get_domain_dns_name
+from souverix.trust.identity import Kind
 from souverix.trust.keys import TlsKey
 from souverix.trust.moves import apply_move_notices
 from souverix.trust.succession import MAX_SUCCESSIONS, Succession, find_reachable_roots
@@ -82,11 +84,15 @@ class PinnedRoots:
     path: tuple[str, ...] = ()
     #: When the caller obtained its certificate for `path`. If set, later domain moves signed by its CA are followed.
     since: datetime | None = None
+    #: The CA generations that the controller must have reached.
+    cas: CaPins = field(default_factory=CaPins, compare=False)
 
     @classmethod
     def from_token(cls, token: Token) -> PinnedRoots:
-        """Returns the root fingerprint and domain path pinned by a token."""
-        return cls(fingerprint=token.details.root_sha256.hex(), path=tuple(token.details.path))
+        """Returns the root fingerprint, domain path and CA generations pinned by a token."""
+        details, cas = token.details, CaPins()
+        cas.learn([CaRef(*ca) for ca in zip(details.path, details.ca_generations, strict=False)])
+        return cls(fingerprint=details.root_sha256.hex(), path=tuple(details.path), cas=cas)
 
     def select_trusted(
         self, offered_roots: Sequence[x509.Certificate], successions: Sequence[Succession] = ()
@@ -219,7 +225,7 @@ async def _verify_controller(
     peer, path = chain.identity, pinned_roots.path
     if pinned_roots.since is not None and chain.path != path:
         path = apply_move_notices(
-            path, reply.moves, (*pinned_roots.roots, *roots), pinned_roots.since
+            path, reply.moves, (*pinned_roots.roots, *roots), pinned_roots.since, pinned_roots.cas
         )
         domain = path[-1]
     if domain is None:
@@ -235,13 +241,19 @@ async def _verify_controller(
             f"{route} is the controller of {' > '.join(chain.path)}, not of {' > '.join(path)}; no "
             "credentials were sent"
         )
-    name = get_domain_dns_name(chain.path, peer.trust_domain)
+    try:
+        anchor = build_anchor(chain.certificates[1:])
+        pinned_roots.cas.require(anchor.cas)
+    except TrustError as error:
+        raise JoinRejected(f"{route} is not trusted: {error}; no credentials were sent") from error
+    # Trust only this CA, because a different server could answer the next connection.
+    tls = ClientTls(anchor.pem.encode(), anchor.server_name)
     bundle = TrustBundle(
         roots=reply.roots if reply.successions else (),
         successions=reply.successions,
         authorities=reply.certificates[1:],
     )
-    return VerifiedController(ClientTls(to_pem(roots), name), roots, chain.path, route, bundle)
+    return VerifiedController(tls, roots, chain.path, route, bundle)
 
 
 def verify_issued_certificate(

@@ -1,7 +1,7 @@
 """The full join token, DOMAIN.ID.SECRET.DETAILS, which contains everything needed to join.
 
-The controller checks the first three parts. DETAILS encodes the controller's addresses, domain path and root CA
-fingerprint. It is unsigned, because an attacker who can modify a token could also replace the whole token.
+The controller checks the first three parts. DETAILS encodes the controller's addresses, domain path, CA generations
+and root CA fingerprint. It is unsigned, because an attacker who can modify a token could also replace the whole token.
 """
 
 from __future__ import annotations

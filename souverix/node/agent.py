@@ -324,11 +324,12 @@ class Agent:
             case effects.Dial():
                 self._welcome, self._frames_signed = nodelink_pb2.Welcome(), 0
                 if self._credentials is not None:
-                    withdrawn_keys = self._certificate.withdrawn_keys if self._certificate else ()
                     credentials = self._credentials()
-                    self._authenticator = Authenticator(credentials, withdrawn_keys)
+                    self._authenticator = Authenticator(credentials)
                     subject = credentials.identity
-                    self._identity.set_issuer(f"{subject.trust_domain}/{subject.domain}")
+                    self._identity.set_issuer(
+                        f"{subject.trust_domain}/{subject.domain}", credentials.generations
+                    )
                     self._link.on_fence_stored(self._identity.fence)
                 self._log.info("dialling", controller=effect.address)
 
@@ -343,7 +344,6 @@ class Agent:
             case "replicas" if self._learn_addresses is not None:
                 self._learn_addresses(frame.replicas)
             case "trust" if self._certificate is not None:
-                self._certificate.store_withdrawn_keys(frame.trust.withdrawn_keys)
                 self._certificate.apply_trust_bundle(frame.trust)
             case "tunnel" if self._tunnels is not None:
                 self._tunnels.receive(frame.tunnel)

@@ -137,15 +137,15 @@ def enroll(
     """
     settings, directory = _load_certificate_settings(config, options)
     if tpm or tpm_device:
-        secret, embedded_fingerprint = (
-            _read_token(token, token_file) if token or token_file else ("", "")
+        secret, token_pins = (
+            _read_token(token, token_file) if token or token_file else ("", PinnedRoots())
         )
         fingerprint, pinned_roots = (
-            root_fingerprint or ("" if roots else embedded_fingerprint),
+            root_fingerprint or ("" if roots else token_pins.fingerprint),
             None,
         )
         if fingerprint or roots:
-            pinned_roots = load_pinned_roots(directory, fingerprint, roots)
+            pinned_roots = load_pinned_roots(directory, fingerprint, roots, token_pins.cas)
         ensure_tpm_certificate(
             tpm_device, settings, directory, pinned_roots, secret, replace, wait_s
         )
@@ -159,9 +159,12 @@ def enroll(
             f"certificate {directory / IDENTITY_FILE} already exists; pass --replace to enroll again, "
             "or run `souverix-node recover` to renew an expired certificate"
         )
-    secret, token_fingerprint = _read_token(token, token_file)
+    secret, token_pins = _read_token(token, token_file)
     pinned_roots = load_pinned_roots(
-        directory, root_fingerprint or ("" if roots else token_fingerprint), roots
+        directory,
+        root_fingerprint or ("" if roots else token_pins.fingerprint),
+        roots,
+        token_pins.cas,
     )
     is_relay = bool(settings.listen)
     asyncio.run(
@@ -227,6 +230,8 @@ def ensure_tpm_certificate(
         raise StateUnavailable(
             f"no TPM found at {device}; enable the TPM in the firmware or specify its path with --tpm-device"
         )
+    if credentials and pinned_roots:
+        credentials.pins.merge(pinned_roots.cas)
     trust = credentials or pinned_roots or load_pinned_roots(directory, "", None)
     asyncio.run(enroll_by_tpm(device, settings, paths, trust, token, wait_s))
 
@@ -289,8 +294,8 @@ def _load_certificate_settings(
     return settings, directory
 
 
-def _read_token(text: str | None, file: Path | None) -> tuple[str, str]:
-    """Returns the token secret and the root CA fingerprint, which is empty if absent. Raises SettingsInvalid."""
+def _read_token(text: str | None, file: Path | None) -> tuple[str, PinnedRoots]:
+    """Returns the token secret and its pins, which are empty if absent. Raises SettingsInvalid."""
     if (text is None) == (file is None):
         raise SettingsInvalid("specify exactly one of --token-file and --token")
     try:
@@ -302,6 +307,6 @@ def _read_token(text: str | None, file: Path | None) -> tuple[str, str]:
     except (OSError, UnicodeDecodeError) as error:
         raise SettingsInvalid(f"cannot read {file}: {error}") from error
     if full_token := find_token(text):
-        return full_token.secret, full_token.details.root_sha256.hex()
+        return full_token.secret, PinnedRoots.from_token(full_token)
     secret, root_fingerprint = [*text.split(), "", ""][:2]
-    return secret, root_fingerprint
+    return secret, PinnedRoots(fingerprint=root_fingerprint)

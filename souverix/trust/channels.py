@@ -1,6 +1,6 @@
 """TLS credentials for gRPC channels and listeners. This is the only module in the package that imports gRPC.
 
-A client verifies the server against the trusted roots and a DNS name, which is normally the target domain's name. Name
+A client verifies the server against its pinned CA and a DNS name, which is normally the target domain's name. Name
 constraints ensure that only that domain's CA or an ancestor CA can issue a certificate with this name. The server's
 network address is therefore irrelevant to authentication, and may change.
 """
@@ -17,10 +17,12 @@ import grpc.aio
 import grpc.experimental
 
 from souverix.tpm.errors import TpmError
+from souverix.trust.anchors import DomainVerifier
 from souverix.trust.files import Credentials, ReloadedCredentials
 from souverix.trust.keys import sign_with_tls_key
 
 if TYPE_CHECKING:
+    from souverix.dial.verifiers import ServerVerifier
     from souverix.tpm.keys import NodeKeys
 
 _signing_channels = 0
@@ -39,21 +41,34 @@ class ClientTls:
     chain_pem: bytes | None = None
     #: Used instead of `key_pem` if the key is in a TPM.
     tpm_keys: NodeKeys | None = field(default=None, repr=False, compare=False)
+    #: Narrows `roots_pem` to the server's pinned CA.
+    verifier: ServerVerifier | None = field(default=None, repr=False, compare=False)
 
     @classmethod
     def from_credentials(cls, credentials: Credentials, server_name: str | None) -> ClientTls:
         """Creates a TLS configuration from client credentials."""
         key_pem = None if credentials.tpm_keys else credentials.key_pem
+        verifier = (
+            DomainVerifier(credentials.roots, credentials.pins, server_name)
+            if server_name
+            else None
+        )
         return cls(
-            credentials.roots_pem, server_name, key_pem, credentials.chain_pem, credentials.tpm_keys
+            credentials.roots_pem,
+            server_name,
+            key_pem,
+            credentials.chain_pem,
+            credentials.tpm_keys,
+            verifier,
         )
 
-    def channel_credentials(self) -> grpc.ChannelCredentials:
-        """Creates gRPC credentials for a new channel."""
+    def channel_credentials(self, anchor_pem: str = "") -> grpc.ChannelCredentials:
+        """Creates gRPC credentials for a new channel, which trusts only `anchor_pem` if it is set."""
+        trusted_pem = anchor_pem.encode() or self.roots_pem
         if self.tpm_keys is not None:
-            return _tpm_channel_credentials(self, self.tpm_keys)
+            return _tpm_channel_credentials(self, self.tpm_keys, trusted_pem)
         return grpc.ssl_channel_credentials(
-            root_certificates=self.roots_pem,
+            root_certificates=trusted_pem,
             private_key=self.key_pem,
             certificate_chain=self.chain_pem,
         )
@@ -68,7 +83,9 @@ def tpm_channel_count() -> int:
     return _signing_channels
 
 
-def _tpm_channel_credentials(tls: ClientTls, keys: NodeKeys) -> grpc.ChannelCredentials:
+def _tpm_channel_credentials(
+    tls: ClientTls, keys: NodeKeys, trusted_pem: bytes
+) -> grpc.ChannelCredentials:
     """Creates channel credentials that sign with a TPM. This is the only use of gRPC's experimental custom signer."""
     global _signing_channels
     _signing_channels += 1
@@ -96,7 +113,7 @@ def _tpm_channel_credentials(tls: ClientTls, keys: NodeKeys) -> grpc.ChannelCred
         credentials: grpc.ChannelCredentials = (
             grpc.experimental.ssl_channel_credentials_with_custom_signer(
                 private_key_sign_fn=start_signing,
-                root_certificates=tls.roots_pem,
+                root_certificates=trusted_pem,
                 certificate_chain=tls.chain_pem,
             )
         )

@@ -11,13 +11,16 @@ import stat
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from cryptography import x509
 
+from souverix.trust.anchors import build_anchor, get_ca_refs
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.ca import IssuingCa
+from souverix.trust.ca_pins import CaPins
 from souverix.trust.certificates import (
     MAX_CHAIN_LENGTH,
     MAX_PEM_BYTES,
@@ -61,7 +64,7 @@ _KEY_BLOCK = re.compile(
 )
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Credentials:
     """A private key with its matching certificate chain and trusted roots. Their validity is not yet verified."""
 
@@ -93,6 +96,23 @@ class Credentials:
     def path(self) -> tuple[str, ...]:
         """The domain path from the root domain to the leaf's domain. Raises `CertificateRejected`."""
         return path_to_root(self.certificates, self.roots)
+
+    @cached_property
+    def generations(self) -> tuple[int, ...]:
+        """The CA generation of each domain in `path`. Raises `CertificateRejected`."""
+        return tuple(ca.generation for ca in get_ca_refs(self.ca_chain))
+
+    @cached_property
+    def pins(self) -> CaPins:
+        """The holder's CA pins: its own chain, and newer CAs that it has seen since. Raises `TrustError`."""
+        pins, cas = CaPins(), self.ca_chain
+        pins.learn(get_ca_refs(cas))
+        for depth in reversed(range(len(cas))):
+            anchor = build_anchor(cas[depth:])
+            # The root is no anchor, because it has also signed the root domain's former CAs.
+            if cas[depth] not in self.roots:
+                pins.set_anchor(anchor.server_name, anchor)
+        return pins
 
     def controller_name(self, levels_up: int = 0) -> str:
         """Returns the controller DNS name for the leaf's domain, or for its ancestor `levels_up` levels higher.

@@ -17,7 +17,9 @@ from typing import Final
 from cryptography import x509
 
 from souverix.agent.v1.join_pb2 import MoveNotice
+from souverix.trust.anchors import get_ca_refs
 from souverix.trust.ca import IssuingCa
+from souverix.trust.ca_pins import CaPins
 from souverix.trust.certificates import (
     MAX_CHAIN_LENGTH,
     ca_domain_path,
@@ -48,6 +50,7 @@ def apply_move_notices(
     notices: Sequence[MoveNotice],
     roots: Sequence[x509.Certificate],
     since: datetime,
+    pins: CaPins,
 ) -> tuple[str, ...]:
     """Applies move notices to a machine's domain path, and returns the new path.
 
@@ -57,6 +60,7 @@ def apply_move_notices(
         roots: The trusted root certificates.
         since: When the machine's certificate became valid. CAs that have expired since then are still accepted, because
             the machine may have been offline for a long time.
+        pins: The machine's CA pins. A notice from a superseded CA is skipped.
     """
     for notice in notices[:MAX_NOTICES]:
         try:
@@ -68,8 +72,10 @@ def apply_move_notices(
         except CertificateRejected:
             continue
         message = _notice_message(path, notice.path)
-        if ca_domain_path(chain) == path and is_signed_by_tls_key(
-            chain[0].public_key(), message, notice.signature
+        if (
+            ca_domain_path(chain) == path
+            and pins.accepts(get_ca_refs(chain))
+            and is_signed_by_tls_key(chain[0].public_key(), message, notice.signature)
         ):
             path = tuple(notice.path)
     return path

@@ -26,14 +26,13 @@ from souverix.trust.certificates import (
     MAX_CHAIN_LENGTH,
     MAX_ROOTS,
     certificate_identity,
-    compute_certificate_key_hash,
     find_issuer,
     parse_der,
     path_to_root,
     to_der,
     to_pem,
 )
-from souverix.trust.errors import CertificateRejected, Reason
+from souverix.trust.errors import CertificateRejected
 from souverix.trust.files import Credentials, TrustFiles, write_file
 from souverix.trust.keys import is_signed_by_tls_key, sign_with_tls_key
 from souverix.v1 import trust_pb2
@@ -43,9 +42,6 @@ MAX_SUCCESSIONS: Final = 16
 
 #: The size of the short certificate IDs that holders report. They distinguish certificates but do not authenticate.
 ID_BYTES: Final = 8
-
-#: Maximum number of withdrawn CA keys that a holder stores, which allows 16 per domain on a long path.
-MAX_WITHDRAWN_KEYS: Final = 128
 
 _LABEL = b"souverix root certificate succession 1\0"
 
@@ -95,7 +91,8 @@ def select_trusted_roots(
 def apply_trust_bundle(credentials: Credentials, bundle: trust_pb2.TrustBundle) -> Credentials:
     """Returns the credentials updated with a trust bundle's roots and CAs. Raises `CertificateRejected`."""
     cas = [parse_der(der) for der in bundle.authorities[:MAX_CHAIN_LENGTH]]
-    return rechain_credentials(credentials, select_trusted_roots(credentials.roots, bundle), cas)
+    roots = select_trusted_roots(credentials.roots, bundle)
+    return keep_generations(credentials, rechain_credentials(credentials, roots, cas))
 
 
 def rechain_credentials(
@@ -135,24 +132,17 @@ def must_renew(credentials: Credentials, bundle: trust_pb2.TrustBundle) -> bool:
     return find_issuer(credentials.leaf, [ca, root] if root else [ca]) is None
 
 
-def check_not_withdrawn(
-    cas: Iterable[x509.Certificate],
-    credentials: Credentials,
-    withdrawn_keys: Sequence[bytes],
-) -> None:
-    """Raises `CertificateRejected` if any CA has a withdrawn key, unless that key is in the holder's own chain.
+def keep_generations(old_credentials: Credentials, new_credentials: Credentials) -> Credentials:
+    """Returns the new credentials, but with the old CA chain if that is newer and certifies the same CA key.
 
-    This exemption lets an operator recover a node after an attacker has told it to distrust the legitimate CA.
+    The chain is a holder's record of CA generations, which a restored or lagging controller must not lower. Raises
+    `CertificateRejected`.
     """
-    rejected_keys = set(withdrawn_keys) - set(
-        map(compute_certificate_key_hash, credentials.ca_chain)
+    if new_credentials.generations >= old_credentials.generations:
+        return new_credentials
+    return rechain_credentials(
+        new_credentials, new_credentials.roots, old_credentials.certificates[1:]
     )
-    for ca in cas:
-        if compute_certificate_key_hash(ca) in rejected_keys:
-            raise CertificateRejected(
-                Reason.WITHDRAWN,
-                f"this CA for domain {certificate_identity(ca).domain} has been withdrawn",
-            )
 
 
 def write_credentials(
@@ -179,30 +169,25 @@ def get_certificate_id(certificate: x509.Certificate) -> bytes:
     return certificate.fingerprint(hashes.SHA256())[:ID_BYTES]
 
 
-def summarize_installed_trust(
-    credentials: Credentials, withdrawn_keys: Sequence[bytes] = ()
-) -> trust_pb2.InstalledTrust:
-    """Summarizes a holder's roots, CAs and withdrawn keys for reporting to its controller."""
+def summarize_installed_trust(credentials: Credentials) -> trust_pb2.InstalledTrust:
+    """Summarizes a holder's roots and CAs for reporting to its controller."""
     intermediates = (ca for ca in credentials.certificates[1:] if ca not in credentials.roots)
     return trust_pb2.InstalledTrust(
         roots=map(get_certificate_id, credentials.roots),
         authorities=map(get_certificate_id, intermediates),
-        withdrawn_keys=_get_key_list_id(withdrawn_keys),
     )
 
 
 def is_bundle_installed(
     installed_trust: trust_pb2.InstalledTrust, bundle: trust_pb2.TrustBundle
 ) -> bool:
-    """Returns whether a holder has exactly the roots, CAs and withdrawn keys in a trust bundle."""
+    """Returns whether a holder has exactly the roots and CAs in a trust bundle."""
     root_ids, ca_ids = (
         [hashlib.sha256(der).digest()[:ID_BYTES] for der in certificates]
         for certificates in (bundle.roots, bundle.authorities)
     )
-    return (
-        installed_trust.authorities == ca_ids
-        and (not root_ids or installed_trust.roots == root_ids)
-        and installed_trust.withdrawn_keys == _get_key_list_id(bundle.withdrawn_keys)
+    return installed_trust.authorities == ca_ids and (
+        not root_ids or installed_trust.roots == root_ids
     )
 
 
@@ -211,12 +196,7 @@ def truncate_installed_trust(installed_trust: trust_pb2.InstalledTrust) -> trust
     return trust_pb2.InstalledTrust(
         roots=[root_id[:ID_BYTES] for root_id in installed_trust.roots[:MAX_ROOTS]],
         authorities=[ca_id[:ID_BYTES] for ca_id in installed_trust.authorities[:MAX_CHAIN_LENGTH]],
-        withdrawn_keys=installed_trust.withdrawn_keys[:ID_BYTES],
     )
-
-
-def _get_key_list_id(keys: Sequence[bytes]) -> bytes:
-    return hashlib.sha256(b"".join(keys)).digest()[:ID_BYTES] if keys else b""
 
 
 def _succession_message(previous: x509.Certificate, successor: x509.Certificate) -> bytes:

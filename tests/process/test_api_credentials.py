@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from souverix.client import Client, Context
-from souverix.client.renewal import SCHEDULE_FILE
+from souverix.client.contexts import SCHEDULE_FILE
 from souverix.trust.ca import issue_time
 from souverix.trust.files import TrustFiles
 from souverix.trust.identity import Kind

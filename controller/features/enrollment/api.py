@@ -226,10 +226,12 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
             reply.secret = tokens.format_token(domain, token_id, secret)
             reply.root_fingerprint = self._issuer.root_fingerprint()
             if is_reachable:
+                credentials = self._replica.credentials
                 details = join_pb2.JoinTokenDetails(
                     kind=spec.kind,
                     name=spec.node or spec.name,
                     path=self._issuer.current_ca().path,
+                    ca_generations=credentials.current.generations if credentials else (),
                     root_sha256=bytes.fromhex(reply.root_fingerprint),
                     addresses=addresses.controllers,
                     enrollment_addresses=addresses.enrollment,

@@ -6,6 +6,7 @@ automatic signing therefore never conflict, and a disconnected region can still 
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -18,6 +19,7 @@ from controller.auth.identities import ClientIdentity
 from controller.auth.methods import create_response, method_for_request
 from controller.auth.roles import Role
 from controller.features.rotation import phases
+from controller.features.rotation.descendants import describe_descendant_ca
 from controller.features.rotation.phases import RotationStep
 from controller.features.rotation.status import build_rotation_status, read_pending_csr
 from controller.features.rotation.users import UserTracker
@@ -27,6 +29,7 @@ from controller.fleet.state_view import StateView, optional_ms, summarize_names
 from controller.fleet.trust import (
     DomainTrust,
     audit_record,
+    has_rotated,
     read_domain_trust,
     resolve_issuer_chain,
     trust_key,
@@ -54,6 +57,7 @@ from souverix.trust.certificates import (
 )
 from souverix.trust.errors import CertificateRejected
 from souverix.trust.files import Credentials
+from souverix.trust.generations import get_generation, highest_generation, next_generation
 from souverix.trust.succession import find_reachable_roots
 from souverix.v1 import rotation_pb2
 
@@ -142,7 +146,9 @@ class RotationService(ServicePart):
             parent_trust = read_domain_trust(state_view, certificate_identity(chain[1]).domain)
             if parent_trust is not None and parent_trust.is_withdrawn(chain[1]):
                 raise InvalidField("certificate", "is signed by a withdrawn CA")
-            return phases.add_signed_ca(trust, certificate), ""
+            ca_record = phases.add_signed_ca(trust, certificate)
+            _check_generation(trust, certificate, "certificate")
+            return ca_record, ""
 
         reply: rotation_pb2.SignRotationResponse = await self._apply_change(request, caller, sign)
         return reply
@@ -204,7 +210,7 @@ class RotationService(ServicePart):
     async def get_trust_bundle(
         self, request: rotation_pb2.GetTrustBundleRequest, caller: Caller
     ) -> rotation_pb2.GetTrustBundleResponse:
-        """Returns the trust bundle, and records which CAs the caller has installed.
+        """Returns the trust bundle and the downstream CAs, and records which CAs the caller has installed.
 
         Raises `JournalClosed` on a standby.
         """
@@ -214,7 +220,19 @@ class RotationService(ServicePart):
         ):
             self._users.record_client(client, request.held)
         bundle = self._authenticator.trust_bundle() if self._authenticator else None
-        return rotation_pb2.GetTrustBundleResponse(bundle=bundle)
+        reply = rotation_pb2.GetTrustBundleResponse(bundle=bundle)
+        if self._authenticator is None:
+            return reply
+        own_ca = self._credentials().ca_chain[0]
+        for domain in self._state.authority.list_subtree(self._own_domain):
+            await asyncio.sleep(0)
+            if (
+                has_rotated(self._state, domain)
+                and self._replica.authorizer.allows(Role.VIEWER, caller, domain)
+                and (path := describe_descendant_ca(self._state, own_ca, domain))
+            ):
+                reply.descendants.append(path)
+        return reply
 
     async def _apply_change(self, request: Any, caller: Caller, change: CaRecordChange) -> Any:
         """Applies `change` to a domain's CA record, forwarding the request to the parent's controller if necessary.
@@ -340,6 +358,8 @@ class RotationService(ServicePart):
             self._check_ca_chain(trust, (ca, root), (root,), "new_root")
         if ca.public_key() != trust.certificates[0].public_key():
             raise InvalidField("new_root", "must include a certificate for the active CA key")
+        if not trust.is_withdrawn(ca):
+            _check_generation(trust, ca, "new_root")
 
     def _check_ca_chain(
         self,
@@ -356,6 +376,22 @@ class RotationService(ServicePart):
             or ca_domain_path(verified_chain) != path
         ):
             raise InvalidField(field, f"is not a CA certificate for {' > '.join(path or ())}")
+
+
+def _check_generation(trust: DomainTrust, certificate: x509.Certificate, field: str) -> None:
+    """Raises `InvalidField` unless a new CA outranks a compromised one, or keeps the generation of any other."""
+    generation, now = get_generation(certificate), utc_now()
+    if trust.is_withdrawn(trust.certificates[0]):
+        is_valid = generation > highest_generation(trust.certificates, now)
+        expected = next_generation(trust.certificates, now)
+    else:
+        expected = highest_generation(trust.certificates[:1], now)
+        is_valid = generation == expected
+    if not is_valid:
+        raise InvalidField(
+            field,
+            f"has the wrong CA generation ({generation}); issue it with `pki issue-ca --generation {expected}`",
+        )
 
 
 def _check_caller_keeps_access(client: ClientIdentity, ca_record: CertificateAuthority) -> None:

@@ -21,7 +21,7 @@ from controller.rpc.request_fields import check_times, reject_unknown_fields
 from controller.rpc.services import ServicePart
 from controller.scheduling.tasks import cancel_and_wait
 from controller.sync.driver import SessionDriver
-from controller.sync.upstream_payloads import tls_to_parent
+from controller.sync.parent_tls import tls_to_parent
 from souverix.agent.v1 import nodelink_pb2
 from souverix.dial.limits import STALL_TIMEOUT_S
 from souverix.internal.v1 import sync_pb2

@@ -14,6 +14,7 @@ from souverix.cli.output.output import as_document as message_as_document
 from souverix.cli.session import Session, Verb
 from souverix.client import Context
 from souverix.client.errors import ClientError
+from souverix.client.pin_files import ContextVerifier
 from souverix.diagnosis.findings import (
     CheckOutcome,
     CheckStep,
@@ -93,11 +94,10 @@ def _run_checks(context: Context) -> list[Finding]:
 def _build_destination(context: Context) -> Destination:
     """Builds the target of the connection checks. Raises `BadInput` if the context is invalid."""
     addresses, tls = context.addresses(), None
-    if context.credentials() is not None:
-        chain, key, roots = (
-            Path(path).read_bytes() if path else None for path in context.tls_files()
-        )
-        tls = ClientTls(roots or b"", context.server_name or None, key, chain)
+    if (material := context.credentials()) is not None:
+        roots, key, chain = material.roots_pem, material.key_pem, material.chain_pem
+        verifier = ContextVerifier(context, material)
+        tls = ClientTls(roots, context.server_name or None, key, chain, verifier=verifier)
     return Destination(
         name="controller",
         setting="the context (souverixctl config set-context), or in --server and --server-name",

@@ -96,7 +96,11 @@ def _list_destinations(
             name="enrollment listener",
             setting="enrollment",
             addresses=tuple(address_book.enrollment),
-            tls=ClientTls(controller_tls.roots_pem, controller_tls.server_name),
+            tls=ClientTls(
+                controller_tls.roots_pem,
+                controller_tls.server_name,
+                verifier=controller_tls.verifier,
+            ),
             renewal=_RENEWAL_ADVICE,
         )
 

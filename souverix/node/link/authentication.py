@@ -6,7 +6,6 @@ TLS alone is not enough, because the stream's peer may be any relay in the domai
 from __future__ import annotations
 
 import hmac
-from collections.abc import Sequence
 from datetime import UTC, datetime
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
@@ -14,6 +13,7 @@ from google.protobuf.message import DecodeError
 
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.errors import NotAuthentic
+from souverix.trust.anchors import get_ca_refs
 from souverix.trust.certificates import (
     MAX_CHAIN_LENGTH,
     Chain,
@@ -26,7 +26,6 @@ from souverix.trust.errors import CertificateRejected
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
 from souverix.trust.keys import is_signed_by_tls_key
-from souverix.trust.succession import check_not_withdrawn
 
 Response = nodelink_pb2.ConnectResponse
 
@@ -34,9 +33,8 @@ Response = nodelink_pb2.ConnectResponse
 class Authenticator:
     """Verifies the frames of one stream in order. The node's `credentials` provide the domain and the root CAs."""
 
-    def __init__(self, credentials: Credentials, withdrawn_keys: Sequence[bytes] = ()) -> None:
+    def __init__(self, credentials: Credentials) -> None:
         self._credentials = credentials
-        self._withdrawn_keys = withdrawn_keys
         self._own_key = X25519PrivateKey.generate()
         self._hello: bytes | None = None
         self._tags: FrameTags | None = None
@@ -109,7 +107,7 @@ class Authenticator:
                 [datetime.now(UTC), *(cert.not_valid_before_utc for cert in presented_certificates)]
             )
             chain = verify_chain(presented_certificates, credentials.roots, now)
-            check_not_withdrawn(presented_certificates, credentials, self._withdrawn_keys)
+            credentials.pins.require(get_ca_refs(chain.certificates[1:]))
         except CertificateRejected as error:
             raise NotAuthentic(f"invalid certificate in the challenge: {error}") from error
         # Compare the full path, because any CA can create a child domain with the same name as ours.

@@ -7,7 +7,6 @@ server has accepted a renewed certificate, so that the new connection is known t
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any
@@ -20,22 +19,21 @@ from souverix.dial.dialer import Dialer
 from souverix.dial.routes import Route
 from souverix.node.errors import SettingsInvalid
 from souverix.node.logs import EventLog
+from souverix.trust.anchors import get_ca_refs
 from souverix.trust.certificates import (
     compute_certificate_key_hash,
-    parse_der,
     parse_pem,
     to_der,
     verify_chain,
 )
 from souverix.trust.channels import ClientTls, ListenerTls
 from souverix.trust.errors import CertificateRejected, FilesUnusable, TrustError
-from souverix.trust.files import Credentials, ReloadedCredentials, TrustFiles, write_file
+from souverix.trust.files import Credentials, ReloadedCredentials, TrustFiles
 from souverix.trust.identity import Identity, Kind, get_node_server_name
 from souverix.trust.keys import sign_with_tls_key
 from souverix.trust.succession import (
-    MAX_WITHDRAWN_KEYS,
     apply_trust_bundle,
-    check_not_withdrawn,
+    keep_generations,
     must_renew,
     summarize_installed_trust,
     write_credentials,
@@ -47,9 +45,6 @@ POLL_S = 5.0
 
 PROBE_TIMEOUT_S = 120.0
 """Timeout for testing a renewed certificate, long enough for a congested high-latency link."""
-
-WITHDRAWN_FILE = "withdrawn-keys"
-"""File next to the root CAs that lists the key hashes of withdrawn CAs, one hex hash per line."""
 
 _LEAF_PROPERTY, _CHAIN_PROPERTY = "x509_pem_cert", "x509_pem_cert_chain"
 """gRPC auth context keys for the client's PEM leaf certificate and the rest of its chain."""
@@ -80,11 +75,6 @@ class AgentCertificate:
             self.identity: Identity = self._credentials.current.identity
         except (FilesUnusable, CertificateRejected) as error:
             raise SettingsInvalid(f"tls: {error}") from error
-        #: Key hashes of withdrawn CAs. If the file is lost, the controller sends them again.
-        self.withdrawn_keys: tuple[bytes, ...] = ()
-        with contextlib.suppress(OSError, ValueError):
-            lines = files.roots.with_name(WITHDRAWN_FILE).read_text().split()
-            self.withdrawn_keys = tuple(map(bytes.fromhex, lines))
 
     def current(self) -> Credentials:
         """Returns the current credentials, reloading changed files. Invalid files are logged and ignored."""
@@ -133,34 +123,25 @@ class AgentCertificate:
         """Installs new credentials, replacing the key and chain atomically. Raises FilesUnusable,
         CertificateRejected.
         """
-        check_not_withdrawn(credentials.ca_chain, self.current(), self.withdrawn_keys)
-        write_credentials(self.files, self.current(), credentials)
+        current = self.current()
+        if credentials.leaf != current.leaf:  # A relay may have obtained it from a stolen CA.
+            current.pins.require(get_ca_refs(credentials.ca_chain))
+        write_credentials(self.files, current, keep_generations(current, credentials))
         self.is_outdated.clear()
         self.current()
 
     def apply_trust_bundle(self, bundle: TrustBundle) -> None:
         """Installs the root and intermediate CAs that the controller sent. Failures are logged."""
         try:
-            offered_cas = map(parse_der, bundle.authorities)
-            check_not_withdrawn(offered_cas, self.current(), self.withdrawn_keys)
             self.replace(credentials := apply_trust_bundle(self.current(), bundle))
             if must_renew(credentials, bundle):
                 self.is_outdated.set()
         except TrustError as error:
             self._log.error("trust_update_failed", cause=error)
 
-    def store_withdrawn_keys(self, withdrawn_keys: Sequence[bytes]) -> None:
-        """Stores the withdrawn CA key hashes received in an authenticated frame. Failures are logged."""
-        if (keys := tuple(withdrawn_keys[:MAX_WITHDRAWN_KEYS])) != self.withdrawn_keys:
-            self.withdrawn_keys, path = keys, self.files.roots.with_name(WITHDRAWN_FILE)
-            try:
-                write_file(path, "".join(f"{key.hex()}\n" for key in keys).encode(), private=False)
-            except TrustError as error:
-                self._log.error("trust_update_failed", cause=error)
-
     def installed_trust(self) -> InstalledTrust:
         """Returns a summary of the installed CAs, which the agent reports to its controller."""
-        return summarize_installed_trust(self.current(), self.withdrawn_keys)
+        return summarize_installed_trust(self.current())
 
     @property
     def is_replaceable(self) -> bool:

@@ -44,9 +44,16 @@ class LinkClosed:
 
     @property
     def may_be_certificate_error(self) -> bool:
-        """Whether either side may have rejected a certificate. TLS failures do not report a reason."""
+        """Whether either side may have rejected a certificate. TLS failures do not report a reason.
+
+        A stale fence counts too, because a newer CA chain resets the fence.
+        """
         is_rejected = self.detail.startswith("LINK_END_IDENTITY")
-        return is_rejected or self.trigger in (LinkTrigger.STREAM_ENDED, LinkTrigger.NOT_AUTHENTIC)
+        return is_rejected or self.trigger in (
+            LinkTrigger.STREAM_ENDED,
+            LinkTrigger.NOT_AUTHENTIC,
+            LinkTrigger.STALE_FENCE,
+        )
 
 
 Effect = Dial | StoreFence | FrameAccepted | LinkClosed

@@ -36,6 +36,7 @@ from souverix.node.storage.statedir import open_read_only
 from souverix.tpm.errors import TpmError
 from souverix.trust import files
 from souverix.trust.ca import new_csr
+from souverix.trust.ca_pins import CaPins
 from souverix.trust.certificates import (
     compute_certificate_key_hash,
     parse_der,
@@ -77,9 +78,14 @@ async def call_own_controller(
 
     The controller is verified against the root CAs in `credentials`, or against `root_fingerprint` if it is set.
     """
-    roots = () if root_fingerprint else credentials.roots
+    # The thief of a root CA can issue any generation, so generations are not carried over to a manually chosen root.
+    roots, pins = ((), CaPins()) if root_fingerprint else (credentials.roots, credentials.pins)
     pinned_roots = PinnedRoots(
-        roots, root_fingerprint, credentials.path, since=credentials.leaf.not_valid_before_utc
+        roots,
+        root_fingerprint,
+        credentials.path,
+        since=credentials.leaf.not_valid_before_utc,
+        cas=pins,
     )
     return await call_controller(addresses, credentials.identity.domain, pinned_roots, call)
 
@@ -231,10 +237,12 @@ async def confirm_wipe(
 # Helpers for the commands that write a certificate to a directory.
 
 
-def load_pinned_roots(directory: Path, fingerprint: str, roots: Path | None) -> PinnedRoots:
+def load_pinned_roots(
+    directory: Path, fingerprint: str, roots: Path | None, cas: CaPins | None = None
+) -> PinnedRoots:
     """Returns the trusted root CAs from a fingerprint, a file, or roots.pem in `directory`, in that order.
 
-    Raises SettingsInvalid if none is available, or FilesUnusable.
+    `cas` has a token's CA generations. Raises SettingsInvalid if no root is available, or FilesUnusable.
     """
     if fingerprint:
         hex_digest = fingerprint.replace(":", "").lower()
@@ -242,14 +250,14 @@ def load_pinned_roots(directory: Path, fingerprint: str, roots: Path | None) -> 
             raise SettingsInvalid(
                 "--root-fingerprint must be the root CA's SHA-256 fingerprint (64 hexadecimal digits)"
             )
-        return PinnedRoots(fingerprint=hex_digest)
+        return PinnedRoots(fingerprint=hex_digest, cas=cas or CaPins())
     path = roots or directory / files.ROOTS_FILE
     if roots is None and not path.exists():
         raise SettingsInvalid(
             "no trusted root CA; pass the --root-fingerprint from the token or join command, pass "
             f"--roots FILE, or copy {files.ROOTS_FILE} to {directory}"
         )
-    return PinnedRoots(roots=files.read_roots(path))
+    return PinnedRoots(roots=files.read_roots(path), cas=cas or CaPins())
 
 
 async def enroll_into_directory(

@@ -179,7 +179,9 @@ class EnrollmentTunnel:
                 tls = self._tls()
                 try:
                     async with Dialer(OPTIONS) as dialer:
-                        anonymous_tls = ClientTls(tls.roots_pem, tls.server_name)
+                        anonymous_tls = ClientTls(
+                            tls.roots_pem, tls.server_name, verifier=tls.verifier
+                        )
                         self._leader_route = await dialer.call_with_failover(
                             self._listeners, anonymous_tls, probe
                         )

@@ -66,13 +66,14 @@ class AgentIdentity:
         )
         self.fence = fence
 
-    def set_issuer(self, issuer: str) -> None:
-        """Names the domain that issued the node certificate, and forgets a fence that another domain's controller sent.
+    def set_issuer(self, domain: str, generations: tuple[int, ...]) -> None:
+        """Names the domain and CA generations of the node certificate, and forgets a fence from an earlier issuer.
 
         The node accepts only the issuer's controller, so an earlier issuer's fence protects nothing. It could also lock
-        the node out: a domain that enrolls the node without knowing its history starts again at placement epoch 1.
-        The change is stored with the next fence.
+        the node out: a domain that enrolls the node without knowing its history starts again at placement epoch 1,
+        and a stolen controller can send any fence. The change is stored with the next fence.
         """
+        issuer = "/".join((domain, *map(str, generations)))
         if self._fence_issuer not in (None, issuer):
             self.fence = None
         self._fence_issuer = issuer

@@ -12,7 +12,7 @@ import pytest
 from controller.scheduling.steady_clock import utc_now
 from souverix.client import ApiError, Client, Context
 from souverix.client.client import create_renewer
-from souverix.client.renewal import SCHEDULE_FILE
+from souverix.client.contexts import SCHEDULE_FILE
 from souverix.trust.ca import issue_time, new_csr
 from souverix.trust.certificates import fingerprint
 from souverix.trust.files import (

@@ -8,6 +8,7 @@ import pytest
 
 from souverix.agent.v1.join_pb2 import MoveNotice
 from souverix.trust.ca import CA_LIFETIME, IssuingCa, new_root
+from souverix.trust.ca_pins import CaPins
 from souverix.trust.keys import new_tls_key
 from souverix.trust.moves import apply_move_notices, sign_notice
 from tests.certificates import authority_below
@@ -21,7 +22,7 @@ MOVED = ("global", "b", "zone-b")
 
 
 def follow(*notices: MoveNotice, since: datetime = NOW) -> tuple[str, ...]:
-    return apply_move_notices(ZONE.path, notices, [ROOT.certificate], since)
+    return apply_move_notices(ZONE.path, notices, [ROOT.certificate], since, CaPins())
 
 
 def test_a_machine_follows_two_moves_that_it_has_missed() -> None:

@@ -27,8 +27,9 @@ from controller.replica import content_feed
 from controller.rpc.host import Host
 from controller.sync.bundle.ledger import BUNDLES_DIRECTORY, BundleLedger
 from controller.sync.content.stored_sboms import DeclaredSbom
+from controller.sync.parent_tls import tls_to_parent
 from controller.sync.strategy import get_effective_sync_strategy
-from controller.sync.upstream_payloads import ParentPayloadClient, tls_to_parent
+from controller.sync.upstream_payloads import ParentPayloadClient
 from souverix.internal.v1.feeds_pb2 import FeedState, WantedFeeds
 from souverix.payloads.download import download
 from souverix.payloads.errors import PayloadCorrupt, PayloadError, PayloadUnavailable

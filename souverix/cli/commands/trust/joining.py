@@ -18,8 +18,9 @@ from souverix.cli.commands.trust.ca_files import (
     require_files_absent,
 )
 from souverix.cli.session import Session, Verb
-from souverix.client.contexts import ContextsFile
+from souverix.client.contexts import SCHEDULE_FILE, ContextsFile
 from souverix.client.errors import BadInput
+from souverix.client.pin_files import open_pin_file
 from souverix.join.child import read_request, request_child_grant
 from souverix.join.listener import (
     IssuedChain,
@@ -82,6 +83,12 @@ def join(session: Session, token: str, from_file: str) -> None:
     create_private_directory(directory)
     key = load_or_create_pending_key(directory)
     issued_chain = asyncio.run(_request_certificate(join_token, key, name, existing_credentials))
+    if existing_credentials and not set(existing_credentials.roots) & set(issued_chain.roots):
+        # The thief of the former root CA could issue any generation.
+        open_pin_file(files.roots).path.unlink(missing_ok=True)
+    (directory / SCHEDULE_FILE).unlink(
+        missing_ok=True
+    )  # The next command fetches the downstream CAs.
     write_roots(directory, issued_chain.roots)
     write_identity(directory, to_pem(key), issued_chain.certificates)
     credentials = files.read()

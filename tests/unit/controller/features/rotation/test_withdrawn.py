@@ -22,9 +22,8 @@ from souverix.node.join import _is_ca_rotated_out
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.logs import EventLog
 from souverix.trust.ca import new_csr
-from souverix.trust.certificates import compute_certificate_key_hash, fingerprint
+from souverix.trust.certificates import fingerprint
 from souverix.trust.channels import ClientTls
-from souverix.trust.errors import CertificateRejected
 from souverix.trust.files import Credentials, TrustFiles
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
@@ -148,16 +147,11 @@ async def test_stragglers_are_listed_and_do_not_block_a_later_rotation(
     assert authenticator is not None
     bundle = authenticator.trust_bundle()
     assert bundle is not None
-    assert compute_certificate_key_hash(old.ca_chain[0]) in bundle.withdrawn_keys
     files = TrustFiles.in_directory(tree.federation.certificates.leaf(ZONE, Kind.NODE, "away"))
     certificate = AgentCertificate(files, EventLog("away"))
     certificate.replace(await recovered(tree, old, agent_key))
-    assert not is_bundle_installed(certificate.installed_trust(), bundle)
-    certificate.store_withdrawn_keys(bundle.withdrawn_keys)
     restarted = AgentCertificate(files, EventLog("away"))
     assert is_bundle_installed(restarted.installed_trust(), bundle)
-    with pytest.raises(CertificateRejected, match="has been withdrawn"):
-        restarted.replace(old)
 
 
 async def test_user_can_renew_before_the_controller_switches_its_certificate(

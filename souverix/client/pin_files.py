@@ -1,0 +1,170 @@
+"""Stores a client's CA pins next to its root CA file, and verifies controllers with them.
+
+If the file cannot be written, the pins last as long as the process. Certificates are parsed only when a pin is missing
+or has failed, because `cryptography` takes longer to load than many commands take to run.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import functools
+import hashlib
+import json
+import os
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from souverix.client.contexts import SCHEDULE_FILE, Context, TlsMaterial
+from souverix.trust.ca_pins import Anchor, CaPins, CaRef, DomainPin
+from souverix.trust.durable_files import write_durably
+from souverix.trust.errors import CertificateRejected, Reason
+
+if TYPE_CHECKING:
+    from cryptography import x509
+
+#: A working pin hides the replacement of an ancestor's CA, so the server's chain is fetched again after this time.
+REFRESH_INTERVAL_S = 86_400.0
+
+
+class PinFile:
+    """The pins that belong to one root CA file. Get an instance from `open_pin_file`."""
+
+    def __init__(self, roots: Path) -> None:
+        self._roots = roots
+        self.path = roots.with_suffix(".pins.json")
+        self._pins = CaPins()
+        self._version: object = None
+        self._update_lock = threading.Lock()
+
+    def read(self) -> CaPins:
+        """Returns the pins, including those that other processes have saved. An invalid file is ignored."""
+        try:
+            stat = self.path.stat()
+            version = (stat.st_ino, stat.st_mtime_ns, stat.st_size)
+            # The file contains trust anchors, so it must come from the user who controls the roots.
+            if version != self._version and stat.st_uid == self._roots.stat().st_uid:
+                self._pins, self._version = _decode(self.path.read_bytes()), version
+        except (OSError, ValueError, TypeError, LookupError, AttributeError):
+            if self._version is not None and not os.path.exists(self.path):
+                self._pins, self._version = CaPins(), None
+        return self._pins
+
+    @contextmanager
+    def update(self) -> Iterator[CaPins]:
+        """Yields the pins while other updates are locked out, and then saves them if possible."""
+        with self._update_lock, ExitStack() as stack:
+            with suppress(OSError):
+                directory = os.open(self.path.parent, os.O_RDONLY)
+                stack.callback(os.close, directory)
+                fcntl.flock(directory, fcntl.LOCK_EX)
+            pins = self.read()
+            yield pins
+            with suppress(OSError):
+                if self._roots.stat().st_uid == os.geteuid():
+                    write_durably(self.path, _encode(pins))
+                    self.read()
+
+
+@functools.lru_cache(maxsize=64)
+def open_pin_file(roots: Path) -> PinFile:
+    """Returns the pins for the absolute path of a root CA file. All clients in the process share them."""
+    return PinFile(roots)
+
+
+def find_context_pins(context: Context) -> tuple[PinFile, str]:
+    """Returns a TLS context's pin file, and the key of its server in `CaPins.anchors`."""
+    roots = Path(context.tls_files()[2]).absolute()
+    return open_pin_file(roots), context.server_name or context.server
+
+
+class ContextVerifier:
+    """Implements `souverix.dial.verifiers.ServerVerifier` for a context and the contents of its TLS files."""
+
+    def __init__(self, context: Context, material: TlsMaterial) -> None:
+        self._material = material
+        self._file, self._server = find_context_pins(context)
+        self._digest = hashlib.sha256(material.roots_pem + (material.chain_pem or b"")).hexdigest()
+
+    def find_anchor(self) -> Anchor | None:
+        """Returns the server's last anchor, or None if its chain must be fetched."""
+        anchor = self._file.read().anchors.get(self._server)
+        if anchor is None or anchor.files_digest != self._digest:
+            return None
+        return anchor if abs(time.time() - anchor.verified_s) < REFRESH_INTERVAL_S else None
+
+    def accepts(self, anchor: Anchor) -> bool:
+        """Returns whether an anchor is still trusted."""
+        return self._file.read().accepts(anchor.cas)
+
+    def verify(self, presented: Sequence[bytes], name: str) -> Anchor:
+        """Verifies and pins a fetched chain. Raises `TrustError`.
+
+        The CA file may also contain a proxy's CA, or a domain's CA that the user has pinned by hand. A server that
+        does not chain to a federation root is left for gRPC to verify against those.
+        """
+        from cryptography import x509
+
+        from souverix.trust.certificates import to_pem
+
+        trusted_cas = x509.load_pem_x509_certificates(self._material.roots_pem)
+        roots = [ca for ca in trusted_cas if _is_federation_root(ca)]
+        try:
+            return self._pin(presented, name, roots)
+        except CertificateRejected as error:
+            other_cas = [ca for ca in trusted_cas if ca not in roots]
+            if not other_cas or error.reason is Reason.WITHDRAWN:
+                raise
+            return Anchor(to_pem(other_cas).decode(), name, ())
+
+    def _pin(
+        self, presented: Sequence[bytes], name: str, roots: Sequence[x509.Certificate]
+    ) -> Anchor:
+        from souverix.trust.anchors import get_ca_refs, verify_server
+        from souverix.trust.certificates import iter_issuers, parse_pem
+
+        with self._file.update() as pins:
+            old_generations = pins.get_generations()
+            if self._material.chain_pem:
+                leaf, *intermediates = parse_pem(self._material.chain_pem)
+                own_cas = tuple(iter_issuers(leaf, (*intermediates, *roots)))
+                if own_cas and own_cas[-1] in roots:
+                    pins.learn(get_ca_refs(own_cas))
+            anchor = verify_server(presented, roots, name, pins, pins.anchors.get(self._server))
+            anchor = anchor._replace(files_digest=self._digest, verified_s=time.time())
+            pins.set_anchor(self._server, anchor)
+            has_risen = not old_generations.items() <= pins.get_generations().items()
+        if has_risen:
+            # Let the next command ask its issuer which CAs downstream of the replaced one are genuine.
+            with suppress(OSError):
+                os.truncate(self._file.path.with_name(SCHEDULE_FILE), 0)
+        return anchor
+
+
+def _is_federation_root(ca: x509.Certificate) -> bool:
+    from souverix.trust.certificates import certificate_identity
+
+    try:
+        certificate_identity(ca)
+    except (CertificateRejected, ValueError):
+        return False
+    return ca.issuer == ca.subject
+
+
+def _encode(pins: CaPins) -> bytes:
+    domains = {"/".join(path): pin for path, pin in pins.domains.items()}
+    return json.dumps({"domains": domains, "anchors": pins.anchors}).encode()
+
+
+def _decode(data: bytes) -> CaPins:
+    document, pins = json.loads(data), CaPins()
+    for path, (generations, key, parent_key) in document["domains"].items():
+        pins.domains[tuple(path.split("/"))] = DomainPin(tuple(generations), key, parent_key)
+    for server, (pem, name, cas, digest, verified_s) in document["anchors"].items():
+        pins.anchors[server] = Anchor(
+            pem, name, tuple(CaRef(*ca) for ca in cas), digest, verified_s
+        )
+    return pins

@@ -1,0 +1,123 @@
+"""A stolen controller cannot impersonate its replacement, or lock it out."""
+
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from souverix.agent.v1.nodelink_pb2 import Fence
+from souverix.node.main import main as souverix_node
+from tests.fleet import theft
+from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
+from tests.fleet.node_config import config_of
+from tests.fleet.runtime import Host, run_command
+
+REPLACED = "replaced by a newer generation"
+
+
+@pytest.fixture
+def zone(fleet: Fleet) -> Controller:
+    fleet.root.ctl("set domain global --drift-correction correct")
+    return fleet.add_controller("zone")
+
+
+def plant_fence(node: Host) -> None:
+    """Leaves an agent as a thief would who has sent it a fence that no controller can beat."""
+    fence = Fence(controller="thief", placement_epoch=2**31)
+    node.stop()
+    with closing(sqlite3.connect(node.data_dir / "agent.db")) as database, database:
+        assert database.execute("UPDATE node SET fence = ?", (fence.SerializeToString(),)).rowcount
+    node.start()
+
+
+def test_users_and_new_tokens_reject_the_stolen_host(fleet: Fleet, zone: Controller) -> None:
+    bob = fleet.add_user("bob", "viewer")
+    zone.ctl("get policies")
+    disk = theft.rebuild(fleet, zone)
+    token = zone.create_token("--node", "edge")
+    fleet.root.ctl("auth renew", user=bob)  # Bob never contacts the new host.
+
+    theft.swap_disk(fleet, zone, disk)
+
+    for user in (zone.admin, bob):
+        assert REPLACED in zone.ctl("get policies", user=user, code=None).err
+    directory = fleet.directory / "edge"
+    for arguments in (
+        ("join", token, "--config", directory / "edge.toml", "--state-dir", directory / "state"),
+        (
+            "enroll",
+            "--token",
+            token,
+            "--node=edge",
+            f"--tls={directory}",
+            f"--controller={zone.enrollment_address}",
+        ),
+    ):
+        error = run_command(souverix_node, arguments, code=None).err
+        assert REPLACED in error
+        assert "no credentials were sent" in error
+
+
+def test_an_agent_drops_the_thiefs_fence_and_never_returns(fleet: Fleet, zone: Controller) -> None:
+    node = fleet.add_node("edge", zone)
+    fleet.root.ctl("create policy zone/app --config app:host=old --yes")
+    since = theft.mark_time(fleet)
+    zone.stop()
+    plant_fence(node)
+    theft.revoke(fleet, zone, since)
+    disk = theft.rebuild(fleet, zone)
+
+    fleet.root.ctl("set policy zone/app --config app:host=new --yes")
+    fleet.advance(seconds=180)
+    assert config_of(node) == {"host": "new"}, node.log
+
+    node.stop()
+    theft.swap_disk(fleet, zone, disk)
+    node.start()
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    assert REPLACED in node.log
+    assert config_of(node) == {"host": "new"}
+
+
+def test_the_zones_of_a_replaced_region_stay_reachable_and_reject_it(fleet: Fleet) -> None:
+    region = fleet.add_controller("region", level="regional")
+    zone = fleet.add_controller("zone", region)
+    node, bob = fleet.add_node("edge", zone), fleet.add_user("bob", "viewer")
+    plant_fence(node)
+    fleet.partition(zone)
+    disk = theft.rebuild(fleet, region)
+    fleet.root.ctl("auth renew", user=bob)
+
+    zone.ctl("get nodes", user=bob)  # The zone still presents the stolen region's signature.
+
+    fleet.heal(zone)
+    fleet.advance(seconds=300)
+    assert "LIVE" in zone.ctl("get nodes", user=bob).out, node.log
+
+    zone.stop()
+    theft.swap_disk(fleet, region, disk)
+    zone.start()
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    assert REPLACED in zone.log
+
+
+def test_a_manually_signed_ca_needs_the_right_generation(fleet: Fleet) -> None:
+    root, request = fleet.root, fleet.directory / "request.csr"
+    root_ca = ("--ca-dir", fleet.offline_dir, "--passphrase-file", fleet.offline_dir / "passphrase")
+    root.ctl("pki issue user", root.admin, *root_ca, "--out", fleet.credentials_of("emergency"))
+    root.admin = "emergency"
+    for options, wrong, right in (("", 1, 0), ("--compromised-since=1s", 0, 1)):
+        root.ctl(f"pki rotation start global {options}")
+        root.ctl("pki rotation sign global --request-out", request)
+        for generation in (wrong, right):
+            out = fleet.directory / f"signed-{right}-{generation}"
+            root.ctl(
+                "pki issue-ca global",
+                *root_ca,
+                f"--csr={request}",
+                f"--generation={generation}",
+                f"--out={out}",
+            )
+            result = root.ctl("pki rotation sign global --certificate", out, code=None)
+            assert ("wrong CA generation" in result.err) if generation == wrong else not result.code
+        request.unlink()

@@ -1,0 +1,89 @@
+"""CA generations and the order in which clients rank them."""
+
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from souverix.trust.anchors import get_ca_refs
+from souverix.trust.ca import IssuingCa, new_root
+from souverix.trust.ca_pins import CaPins, CaRef
+from souverix.trust.certificates import to_der
+from souverix.trust.files import Credentials
+from souverix.trust.generations import MAX_GENERATION, get_generation, next_generation
+from souverix.trust.identity import Kind
+from souverix.trust.keys import new_tls_key
+from souverix.trust.moves import apply_move_notices, sign_notice
+from souverix.trust.succession import apply_trust_bundle
+from souverix.v1.trust_pb2 import TrustBundle
+from tests.certificates import authority_below
+
+NOW = datetime(2030, 1, 1, tzinfo=UTC)
+ROOT = new_root(new_tls_key(), "fleet.example", "global", NOW)
+STOLEN, REBUILT = (authority_below(ROOT, "global", NOW, generation) for generation in (1, 2))
+
+
+def parse_chain(text: str) -> list[CaRef]:
+    """Parses words that consist of a key's letter and a generation, root domain first."""
+    words = zip(("global", "region", "zone"), text.split(), strict=False)
+    return [CaRef(domain, int(word[1:]), word[0]) for domain, word in words]
+
+
+@pytest.mark.parametrize(
+    ("seen", "offered", "is_accepted"),
+    [
+        pytest.param("g0 r5", "g0 R8", True, id="replacement"),
+        pytest.param("g0 R8, g0 r5", "g0 r5", False, id="replaced"),
+        pytest.param("g0 r5, g0 R5", "g0 r5", True, id="rollback of a planned rotation"),
+        pytest.param("g0 R8", "g0 r5 t99", False, id="issued by a replaced parent"),
+        pytest.param("g0 r5 t99", "g0 R8 z3", True, id="the parent's replacement outranks it"),
+        pytest.param("g0 r5 z3, g0 R8", "g0 r5 z3", True, id="honest zone that is not re-signed"),
+        pytest.param("g0 r5 z3, g0 R8", "g0 r5 t3", False, id="imitation of that zone"),
+        pytest.param("g0 r5, G1 r0", "g0 r5 z3", True, id="child of a pinned key"),
+        pytest.param("G1 r5 z3", "g0 r5 Z4", True, id="replacement by a lagging parent"),
+        pytest.param("g0 r5 Z4", "G1 r5 z3", False, id="thief with its parent's new certificate"),
+    ],
+)
+def test_ranking(seen: str, offered: str, is_accepted: bool) -> None:
+    pins = CaPins()
+    for chain in seen.split(","):
+        pins.learn(parse_chain(chain))
+    assert pins.accepts(parse_chain(offered)) == is_accepted
+
+
+def test_only_a_superseding_certificate_raises_the_generation() -> None:
+    key, old = new_tls_key().public_key(), STOLEN.certificate
+    assert get_generation(ROOT.issue_successor(key, old, NOW)) == 1
+    new = ROOT.issue_successor(key, old, NOW, supersedes=[old])
+    assert get_generation(new) == NOW.timestamp()
+    assert next_generation([new], NOW - timedelta(days=365)) == NOW.timestamp() + 1
+
+
+def test_a_stolen_parent_cannot_use_up_its_childs_generations() -> None:
+    planted = authority_below(STOLEN, "zone", NOW, MAX_GENERATION).certificate
+    signed_again = REBUILT.issue_successor(planted.public_key(), planted, NOW)
+    assert get_generation(signed_again) < next_generation([planted], NOW) < MAX_GENERATION
+
+
+def test_a_ca_cannot_raise_its_own_generation() -> None:
+    inflated = authority_below(IssuingCa(STOLEN.key, ROOT.certificates), "global", NOW, 99)
+    assert get_ca_refs((inflated.certificate, *STOLEN.certificates)) == get_ca_refs(
+        STOLEN.certificates
+    )
+
+
+def test_a_replaced_ca_cannot_move_machines() -> None:
+    pins, moved = CaPins(), ("global", "elsewhere")
+    pins.learn(get_ca_refs(REBUILT.certificates))
+    for ca, expected in ((STOLEN, ("global",)), (REBUILT, moved)):
+        notices = [sign_notice(ca, moved)]
+        assert apply_move_notices(("global",), notices, ROOT.certificates, NOW, pins) == expected
+
+
+def test_a_trust_bundle_cannot_lower_the_holders_generations() -> None:
+    zone, key = authority_below(STOLEN, "zone", NOW), new_tls_key()
+    leaf = zone.issue(key.public_key(), Kind.NODE, "edge", NOW)
+    signed_again = REBUILT.issue_successor(zone.key.public_key(), zone.certificate, NOW)
+    credentials = Credentials(key, (leaf, *zone.intermediates), ROOT.certificates)
+    for cas in ((signed_again, REBUILT.certificate), zone.intermediates):
+        credentials = apply_trust_bundle(credentials, TrustBundle(authorities=map(to_der, cas)))
+        assert credentials.generations == (2, 0)
