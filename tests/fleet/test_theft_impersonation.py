@@ -2,11 +2,17 @@
 
 import sqlite3
 from contextlib import closing
+from unittest import mock
 
 import pytest
 
+from controller.features.rotation.reconciler import RotationReconciler
 from souverix.agent.v1.nodelink_pb2 import Fence
+from souverix.node.link.certificates import AgentCertificate
+from souverix.node.logs import EventLog
 from souverix.node.main import main as souverix_node
+from souverix.trust.errors import CertificateRejected
+from souverix.trust.files import TrustFiles
 from tests.fleet import theft
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.node_config import config_of
@@ -64,6 +70,8 @@ def test_an_agent_drops_the_thiefs_fence_and_never_returns(fleet: Fleet, zone: C
     since = theft.mark_time(fleet)
     zone.stop()
     plant_fence(node)
+    files = TrustFiles.in_directory(next(node.directory.rglob("identity.pem")).parent)
+    from_stolen_ca = files.read()
     theft.revoke(fleet, zone, since)
     disk = theft.rebuild(fleet, zone)
 
@@ -71,6 +79,10 @@ def test_an_agent_drops_the_thiefs_fence_and_never_returns(fleet: Fleet, zone: C
     fleet.advance(seconds=180)
     assert config_of(node) == {"host": "new"}, node.log
 
+    with pytest.raises(
+        CertificateRejected, match=REPLACED
+    ):  # As if a relay had answered a renewal.
+        AgentCertificate(files, EventLog("edge")).replace(from_stolen_ca)
     node.stop()
     theft.swap_disk(fleet, zone, disk)
     node.start()
@@ -79,13 +91,13 @@ def test_an_agent_drops_the_thiefs_fence_and_never_returns(fleet: Fleet, zone: C
     assert config_of(node) == {"host": "new"}
 
 
-def test_the_zones_of_a_replaced_region_stay_reachable_and_reject_it(fleet: Fleet) -> None:
+def test_the_zones_of_a_replaced_region_stay_reachable(fleet: Fleet) -> None:
     region = fleet.add_controller("region", level="regional")
     zone = fleet.add_controller("zone", region)
     node, bob = fleet.add_node("edge", zone), fleet.add_user("bob", "viewer")
     plant_fence(node)
     fleet.partition(zone)
-    disk = theft.rebuild(fleet, region)
+    theft.rebuild(fleet, region)
     fleet.root.ctl("auth renew", user=bob)
 
     zone.ctl("get nodes", user=bob)  # The zone still presents the stolen region's signature.
@@ -93,6 +105,16 @@ def test_the_zones_of_a_replaced_region_stay_reachable_and_reject_it(fleet: Flee
     fleet.heal(zone)
     fleet.advance(seconds=300)
     assert "LIVE" in zone.ctl("get nodes", user=bob).out, node.log
+
+
+def test_a_restarted_zone_rejects_its_replaced_parent_before_it_is_signed_again(
+    fleet: Fleet,
+) -> None:
+    region = fleet.add_controller("region", level="regional")
+    zone = fleet.add_controller("zone", region)
+    with mock.patch.object(RotationReconciler, "_sign_child", return_value=None):
+        disk = theft.rebuild(fleet, region)
+        fleet.advance(seconds=RECONNECT_TIME_S)
 
     zone.stop()
     theft.swap_disk(fleet, region, disk)

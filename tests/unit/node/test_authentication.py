@@ -15,7 +15,6 @@ from controller.nodelink.session.sealing import Sealer
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.errors import NotAuthentic
 from souverix.node.link.authentication import Authenticator
-from souverix.trust.certificates import compute_certificate_key_hash
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
 from tests.certificates import CertificateTree, authority_below
@@ -72,17 +71,15 @@ def test_controller_certified_by_a_successor_ca_is_trusted(
     Stream(tree, tree.leaf(ZONE, Kind.CONTROLLER, CONTROLLER, authority=successor).read()).begun()
 
 
-def test_controller_certified_by_a_withdrawn_ca_is_rejected(
+def test_controller_certified_by_a_replaced_ca_is_rejected(
     certificate_tree: CertificateTree,
 ) -> None:
     tree = certificate_tree
-    other = authority_below(tree.authorities["region-a"], ZONE, tree.made_at)
-    stream = Stream(tree, tree.leaf(ZONE, Kind.CONTROLLER, CONTROLLER, authority=other).read())
-    node = Authenticator(
-        tree.leaf(ZONE, Kind.NODE, NODE).read(), [compute_certificate_key_hash(other.certificate)]
-    )
+    replacement = authority_below(tree.authorities["region-a"], ZONE, tree.made_at, generation=1)
+    stream = Stream(tree)
+    node = Authenticator(tree.leaf(ZONE, Kind.NODE, NODE, authority=replacement).read())
     node.add_exchange_key(stream.hello)
-    with pytest.raises(NotAuthentic, match="has been withdrawn"):
+    with pytest.raises(NotAuthentic, match="replaced by a newer generation"):
         node.open(Sealer(stream.signer, stream.hello, CHALLENGE).challenge)
 
 
