@@ -37,8 +37,15 @@ from controller.fleet.trust import (
     resolve_issuer_chain,
 )
 from controller.scheduling.steady_clock import utc_now
-from federation.events.aspects import CERTIFICATE_AUTHORITY, RETIREMENT, REVOCATION, TPM_BINDING
+from federation.events.aspects import (
+    CERTIFICATE_AUTHORITY,
+    RETIREMENT,
+    REVOCATION,
+    STREAM_SEALED,
+    TPM_BINDING,
+)
 from federation.state.applied import AppliedCommit
+from federation.state.lockout import lockout_message
 from federation.state.retirement import retirement_message
 from federation.state.state import FederationState
 from souverix.trust.certificates import (
@@ -54,7 +61,7 @@ from souverix.trust.certificates import (
 )
 from souverix.trust.errors import CertificateRejected, Reason
 from souverix.trust.files import Credentials, ReloadedCredentials
-from souverix.trust.identity import Kind
+from souverix.trust.identity import Identity, Kind
 from souverix.trust.lineage import get_lineage
 from souverix.v1.trust_pb2 import TrustBundle
 
@@ -222,10 +229,10 @@ class CertificateAuthenticator:
         self._check(replace(self._verify_cached(client.leaf), key_proof=client.key_proof))
 
     def _check(self, client: ClientIdentity) -> None:
-        """Raises `ClientRejected` if the client's domain is retired, its CA is compromised, or a registered
+        """Raises `ClientRejected` if the client's domain is not trusted here, its CA is compromised, or a registered
         check fails.
         """
-        self._check_not_retired(client.domain)
+        self._check_domain(client.identity)
         if client.identity.kind is Kind.CONTROLLER:
             trust = read_domain_trust(self._state, client.domain)
             if (
@@ -243,10 +250,28 @@ class CertificateAuthenticator:
         for check in self.checks:
             check(client)
 
-    def _check_not_retired(self, domain: str) -> None:
+    def _check_domain(self, identity: Identity) -> None:
+        """Rejects the clients of a retired or locked-out domain, and the users of a downstream domain.
+
+        This controller would sign such a user's writes, so revoking the user's own controller could not void them.
+        """
+        domain, own_domain = identity.domain, self._own_domain
         if message := retirement_message(self._state, domain):
             raise ClientRejected(
                 grpc.StatusCode.UNAUTHENTICATED, Reason.DOMAIN_RETIRED.value, message
+            )
+        if message := lockout_message(self._state, own_domain, domain):
+            raise ClientRejected(grpc.StatusCode.UNAUTHENTICATED, Reason.REVOKED.value, message)
+        if (
+            identity.kind is Kind.USER
+            and domain != own_domain
+            and self._state.authority.is_within(domain, own_domain)
+        ):
+            raise ClientRejected(
+                grpc.StatusCode.UNAUTHENTICATED,
+                "CERTIFICATE_FROM_DOWNSTREAM",
+                f"the certificate of {identity.principal} was issued by domain {domain}, which is "
+                f"downstream of {own_domain}; connect to the controller of {domain}",
             )
 
     def authenticate_der(
@@ -453,7 +478,7 @@ class CertificateAuthenticator:
         """Rechecks the active RPCs whose credentials a commit may have invalidated."""
         if domains := {key.domain for key in applied_commit.select_keys(CERTIFICATE_AUTHORITY)}:
             self._recheck_subtrees(domains)
-        if applied_commit.select_keys(REVOCATION, RETIREMENT):
+        if applied_commit.select_keys(REVOCATION, RETIREMENT, STREAM_SEALED):
             self._recheck_calls()
         elif nodes := {
             key.subject.partition("/")[2] for key in applied_commit.select_keys(TPM_BINDING)

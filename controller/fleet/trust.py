@@ -10,6 +10,7 @@ import functools
 import hashlib
 import math
 from collections.abc import Iterable, Iterator, Sequence
+from copy import deepcopy
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -27,6 +28,7 @@ from souverix.trust.certificates import (
     has_tls_key,
     iter_issuers,
     parse_der,
+    to_der,
 )
 from souverix.trust.errors import CertificateRejected
 from souverix.v1 import audit_pb2, rotation_pb2
@@ -222,6 +224,39 @@ def was_compromised_at(state_view: StateView, domain: str, at_ms: int) -> bool:
         for ca in trust.withdrawn.values()
         if ca.compromised_ms is not None
     )
+
+
+def withdraw_compromised(
+    record: facts_pb2.CertificateAuthority,
+    trust: DomainTrust,
+    certificates: Sequence[x509.Certificate],
+    compromised_ms: int,
+) -> None:
+    """Marks `certificates` as withdrawn (no longer trusted), recording the earliest known compromise time."""
+    for certificate in certificates:
+        if not trust.is_withdrawn(certificate):
+            record.withdrawn.add(certificate=to_der(certificate))
+    for withdrawal in record.withdrawn:
+        if not withdrawal.HasField("withdraw_time"):
+            earlier_ms = withdrawal.compromise_time.ToMilliseconds() or compromised_ms
+            withdrawal.compromise_time.FromMilliseconds(min(earlier_ms, compromised_ms))
+    del record.withdrawn[:-MAX_WITHDRAWN]
+
+
+def build_revoked_record(
+    trust: DomainTrust, compromised_ms: int, now_ms: int
+) -> facts_pb2.CertificateAuthority:
+    """Builds the CA record of a revoked controller's domain, in which all CAs are compromised since `compromised_ms`.
+
+    A rotation in progress ends, because its next key is on the revoked host too, and must not be signed.
+    """
+    record = deepcopy(trust.fact)
+    withdraw_compromised(record, trust, trust.certificates, compromised_ms)
+    finished = rotation_pb2.ROTATION_PHASE_FINISHED
+    record.rotation.CopyFrom(rotation_pb2.RotationState(id=f"revoked-{now_ms}", phase=finished))
+    record.rotation.start_time.FromMilliseconds(now_ms)
+    record.rotation.compromise_time.FromMilliseconds(compromised_ms)
+    return record
 
 
 def audit_record(

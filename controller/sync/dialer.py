@@ -30,6 +30,7 @@ from controller.sync.pending_grants import (
     describe_rejected_grant,
 )
 from controller.sync.strategy import EffectiveSyncStrategy, get_effective_sync_strategy
+from federation.events.aspects import STREAM_SEALED
 from federation.state.applied import AppliedCommit
 from federation.state.name_collisions import is_declined
 from federation.sync.backoff import Backoff
@@ -279,13 +280,22 @@ class ParentDialer:
             tls = build_parent_tls(self._replica, credentials)
             proofs = create_proof(signer, fingerprint(credentials.leaf))
 
-        def close_on_strategy_change(applied_commit: AppliedCommit) -> None:
+        def close_if_outdated(applied_commit: AppliedCommit) -> None:
             # The first session of a domain delivers the record that contains its sync strategy.
             if (
                 applied_commit.authority_changed
                 and get_effective_sync_strategy(self._replica) != strategy
             ):
                 driver.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, "the sync strategy has changed")
+            # A bundle can deliver the revocation of the very host that this session is connected to.
+            elif tls is not None and any(
+                key.domain in driver.session.scope.ancestors
+                for key in applied_commit.select_keys(STREAM_SEALED)
+            ):
+                message = (
+                    "an upstream controller was revoked; reconnecting to verify the parent again"
+                )
+                driver.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, message)
 
         self._links.on_session_opened(driver, PeerRole.PARENT)
         close = Close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, "the link was closed")
@@ -301,7 +311,7 @@ class ParentDialer:
                 )
                 sender_task = spawn(_send_frames(call, driver), on_failure=driver.abort)
                 try:
-                    with self._replica.changes.listen(close_on_strategy_change):
+                    with self._replica.changes.listen(close_if_outdated):
                         close = await driver.run(_receive_frames(call, leader_hints))
                 finally:
                     await cancel_and_wait(sender_task)

@@ -17,6 +17,7 @@ from controller.errors.exceptions import AccessDenied, ForwardedStatus, NoRoute,
 from controller.errors.status import error_to_status
 from controller.replica.replica import Replica
 from controller.sync.driver import SessionDriver
+from federation.state.lockout import lockout_message
 from souverix.internal.v1 import sync_pb2
 from souverix.telemetry.context import current, parse
 from souverix.trust.principals import is_member, is_principal
@@ -285,6 +286,13 @@ class WriteForwarder:
                 "itself and its descendants",
             )
         issuer, first_hop = forward.issued_by, route_domains[0] or ""
+        for domain in filter(None, (issuer, *route_domains)):
+            if message := lockout_message(
+                self._replica.state, self._replica.identity.domain, domain
+            ):
+                return ServiceError(
+                    grpc.StatusCode.PERMISSION_DENIED, "FORWARD_UNAUTHORIZED", message
+                )
         is_unauthenticated = not issuer and self._replica.config.tls is not None
         if driver.is_child and (
             is_unauthenticated or (issuer and not authority_table.is_within(issuer, first_hop))

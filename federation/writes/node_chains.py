@@ -2,7 +2,8 @@
 
 Moving a node writes a placement record to both the old and the new domain. A node's placements therefore link domains
 into a *chain*, in which the highest epoch is current. Two unconnected chains with the same ID are different nodes, and
-their epochs cannot be compared.
+their epochs cannot be compared. Once an ancestor has moved a node out of a controller's subtree, that controller's
+placements no longer count, whatever their epoch.
 
 The nearest common ancestor awards the ID to the node that it saw first, and writes a collision record for the other
 (`federation.state.name_collisions`). From that ancestor upwards, the ID refers to the winner. The losing node keeps
@@ -137,8 +138,78 @@ def _group_connected_domains(
         groups = [other for other in groups if not other & group] + [
             group.union(*overlapping_groups)
         ]
+    if len(groups) > 1:
+        groups = _merge_copied_nodes(state, placements, groups)
     for group in groups:
         yield tuple(domain for domain in placements if domain in group)
+
+
+def _merge_copied_nodes(
+    state: FederationState, placements: dict[str, Write], groups: list[set[str]]
+) -> list[set[str]]:
+    """Merges the groups that each claim the node, although one got it from the other.
+
+    A former controller can overwrite the placement that links its domain to the next one. It would then appear to have
+    an older node with the same ID.
+    """
+    claims = {
+        domain
+        for domain, write in placements.items()
+        if _decode_placement(write.raw).domain == domain
+    }
+    for domain, placement in placements.items():
+        for source, copy in _iter_existence_copies(state, domain, placement.subject):
+            linked = [group for group in groups if group & claims and group & {domain, source}]
+            if (
+                len(linked) > 1
+                and source in placements
+                and _is_valid_reference(state, copy, source)
+            ):
+                groups = [group for group in groups if group not in linked] + [
+                    linked[0] | linked[1]
+                ]
+    return groups
+
+
+def _iter_existence_copies(
+    state: FederationState, domain: str, subject: str
+) -> Iterator[tuple[str, Write]]:
+    """Yields the existence records that moves brought to `domain`, each after its source. They outlast placements."""
+    for write in state.siblings(Key(domain, subject, EXISTENCE)):
+        if source := write.event().moved_from.domain:
+            yield source, write
+
+
+def _has_left_subtree(state: FederationState, placements: dict[str, Write], writer: str) -> bool:
+    """Returns whether an ancestor's latest move took a chain's node from `writer`, or from one of its ancestors."""
+    targets = {domain: _decode_placement(write.raw).domain for domain, write in placements.items()}
+    chain_ends = {target for target in targets.values() if targets.get(target, target) == target}
+    list_upstream = state.authority.list_upstream_controllers
+    for controller in (writer, *list_upstream(writer)):
+        # The subtree of an upstream controller is only partly known here.
+        if controller in list_upstream(state.controller) or all(
+            has_domain_in_scope(state, controller, domain) for domain in chain_ends
+        ):
+            break
+        arrivals = list(_iter_arrivals(state, placements, list_upstream(controller)))
+        if arrivals and not has_domain_in_scope(state, controller, max(arrivals)[1]):
+            return True
+    return False
+
+
+def _iter_arrivals(
+    state: FederationState, placements: dict[str, Write], movers: Sequence[str]
+) -> Iterator[tuple[int, str]]:
+    """Yields the HLC timestamp and destination of each move by one of `movers` that has left a record."""
+    for domain, placement in placements.items():
+        if placement.origin.controller in movers:
+            yield placement.stamp, _decode_placement(placement.raw).domain
+            continue
+        for _, copy in _iter_existence_copies(state, domain, placement.subject):
+            if copy.origin.controller in movers:
+                # A copy keeps its original's timestamp, but its run also contains the move's placement.
+                index = state.streams[StreamId(domain, copy.origin, Lane.CONTROL)].index
+                yield index.run_timestamp(index.find_run(copy.sequence)), domain
 
 
 def _build_chain(
@@ -146,19 +217,22 @@ def _build_chain(
 ) -> PlacementChain:
     """Determines a node's current domain from its placements. The highest epoch wins, then the older placement."""
     claim_count, candidates = 0, []
-    for domain in domains:
-        write = placements[domain]
+    chain = {domain: placements[domain] for domain in domains}
+    writers = {write.origin.controller for write in chain.values()}
+    former_writers = {writer for writer in writers if _has_left_subtree(state, chain, writer)}
+    for domain, write in chain.items():
         epoch, target, *_ = _decode_placement(write.raw)
         claim_count += target == domain
         candidates.append(
             (
+                write.origin.controller not in former_writers,
                 epoch,
                 -write.stamp,
                 target,
                 target == domain or _is_valid_reference(state, write, target),
             )
         )
-    epoch, _, home_domain, is_valid = max(candidates)
+    _, epoch, _, home_domain, is_valid = max(candidates)
     return PlacementChain(home_domain if is_valid else None, epoch, domains, claim_count)
 
 

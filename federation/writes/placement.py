@@ -15,6 +15,10 @@ with a context that reflects what the writer had seen, so the copy is concurrent
 because the new domain's master-of-record was not involved. The same commit rewrites the old domain's placement record,
 so that nothing is copied twice.
 
+The mover signs the copies, so it copies a late write only if the writer could have written in the new domain itself.
+Otherwise, a zone could reconfigure a sibling's node. Other late writes are *rejected*, and reported to the operator. A
+site move is the exception, because it ends its former writers' access with a cutoff.
+
 A connection is not copied: a node that was connected to the old domain's controller is offline in the new domain until
 that domain's controller observes it.
 
@@ -35,7 +39,14 @@ from federation.events.codec import Write, dot_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.events.merge import Siblings, context_after
 from federation.rules.authority import AuthorityTable
-from federation.state.moves import find_completed_move, is_before_cutoff, is_copy_lost
+from federation.state.copies import is_user_declared, iter_originals
+from federation.state.moves import (
+    find_completed_move,
+    is_before_cutoff,
+    is_copy_lost,
+    iter_move_records,
+)
+from federation.state.name_collisions import has_domain_in_scope
 from federation.state.state import FederationState
 from federation.writes.node_chains import find_placement_chains, placement_chain_id
 from federation.writes.proposal import Proposal
@@ -231,9 +242,67 @@ def find_late_writes(
                     has_arrived
                     and is_copy_lost(state, domain, sibling, key._replace(domain=new_domain))
                 )
-                if is_due and is_before_cutoff(state, find_completed_move(state, domain), sibling):
+                if is_due and _may_copy_late(state, sibling, domain, new_domain):
                     uncopied_writes.append((key, sibling))
     return uncopied_writes
+
+
+def _may_copy_late(state: FederationState, write: Write, old_domain: str, new_domain: str) -> bool:
+    """Returns whether this controller may sign a copy of a late write.
+
+    If the write is itself a copy, its original writers count too, so that a second move does not extend their reach.
+    """
+    if not is_before_cutoff(state, find_completed_move(state, old_domain), write):
+        return False
+    origins = (write.origin, *(stream.origin for stream, _ in iter_originals(state, write)))
+    return _is_site_move(state, old_domain, new_domain) or all(
+        origin.controller == state.controller
+        or has_domain_in_scope(state, origin.controller, new_domain)
+        for origin in origins
+    )
+
+
+def _is_site_move(state: FederationState, old_domain: str, new_domain: str) -> bool:
+    return any(
+        (move.coordinator, move.source, move.successor)
+        == (state.controller, old_domain, new_domain)
+        for domain in (new_domain, old_domain)
+        for move in iter_move_records(state, domain)
+    )
+
+
+def find_rejected_writes(state: FederationState, subject: str) -> Iterator[tuple[Key, Write]]:
+    """Yields the users' late writes to a node that this controller moved on its own, and may not copy."""
+    for domain, placement_write in former_placements(state, state.controller, subject):
+        placement = placement_write.body()
+        if _is_site_move(state, domain, placement.domain):
+            continue
+        move_offset = _commit_offset(state, domain, Lane.CONTROL, placement_write)
+        for aspect in filter(is_user_declared, MOVED_ASPECTS):
+            key = Key(domain, subject, aspect)
+            # After a restore, values from before the move can arrive again.
+            copied_dots = [
+                copy.event().moved_from.dot
+                for copy in state.siblings(key._replace(domain=placement.domain))
+            ]
+            for write in state.siblings(key):
+                # Copying another late write advances the move's offset, but not its time.
+                is_late = (
+                    _commit_offset(state, domain, aspect.lane, write) >= move_offset
+                    or get_arrival_ms(state, domain, write) > placement.time.ToMilliseconds()
+                )
+                if (
+                    is_late
+                    and dot_to_message(write.dot) not in copied_dots
+                    and not _may_copy_late(state, write, domain, placement.domain)
+                ):
+                    yield key, write
+
+
+def get_arrival_ms(state: FederationState, domain: str, write: Write) -> int:
+    """Returns when a committed write in `domain` was stored in the local log, in milliseconds since the epoch."""
+    index = state.streams[StreamId(domain, write.origin, write.aspect.lane)].index
+    return index.commit_time_ms(write.sequence) or 0
 
 
 def copy_late_writes(proposal: Proposal, subject: str) -> int:
@@ -309,7 +378,9 @@ def finish_partial_moves(proposal: Proposal, subject: str) -> None:
         for aspect in MOVED_ASPECTS:
             key, new_key = Key(old_domain, subject, aspect), Key(placement.domain, subject, aspect)
             for write in proposal.siblings(key):
-                if write.stamp > move.stamp:
+                if write.stamp > move.stamp and _may_copy_late(
+                    proposal.state, write, old_domain, placement.domain
+                ):
                     context = translate_context(proposal, key, write, new_key)
                     copy_write(proposal, key, write, new_key, context, demoted=True)
         # Keep the original timestamp, so that a later move that has not been recovered yet still wins.

@@ -23,6 +23,14 @@ _COLLECTIONS: Final = {method.options.write.collection for method in DECLARED} |
 }
 
 
+def is_via_controller(state: FederationState, entry: audit_pb2.AuditEntry, controller: str) -> bool:
+    """Returns whether another controller relied on `controller`, or on its CA, for the identity of an entry's caller."""
+    record = entry.record
+    return entry.controller != controller and (
+        controller in record.via or record.issued_by in state.keys.list_granted_domains(controller)
+    )
+
+
 class AuditQuery:
     """The filters of an audit request. The constructor raises `InvalidField` if the time range is empty."""
 
@@ -67,6 +75,7 @@ class AuditQuery:
             and request.action in ("", *verbs, record.action, record.action.rpartition("/")[2])
             and request.reason in ("", record.reason)
             and request.outcome in (audit_pb2.AUDIT_OUTCOME_UNSPECIFIED, record.outcome)
+            and (not request.via or is_via_controller(self._state, entry, request.via))
         )
 
     def matches(self, entry: audit_pb2.AuditEntry) -> bool:

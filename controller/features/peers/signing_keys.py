@@ -14,8 +14,10 @@ from controller.auth.scope import UNKNOWN_DOMAIN, find_root_domain
 from controller.errors.exceptions import partial_write
 from controller.features.peers.key_change import store_genesis
 from controller.fleet.audit.entries import write_audit
+from controller.features.peers.surviving_writes import list_surviving_writes
 from controller.fleet.recovery import require_not_recovering
 from controller.fleet.state_view import StateView
+from controller.fleet.trust import build_revoked_record, read_domain_trust, trust_key
 from controller.fleet.twin.fields import check_id, check_text
 from controller.pki.root_of_trust import succession_key
 from controller.pki.signing import check_public_key
@@ -112,9 +114,14 @@ class SigningKeyService(ServicePart):
                 "void_since must be after 1970-01-01; omit it to keep all applied events valid"
             )
         cut_positions: dict[StreamId, Position] = {}
+        surviving_writes: signing_key_pb2.SurvivingWrites | None = None
         if since_ms is not None:
             search = find_positions_before(state, controller, domain, since_ms)
             cut_positions = await search_log(self._replica, search)
+            is_visible = self._replica.authorizer.build_visibility_predicate(caller)
+            surviving_writes = await list_surviving_writes(
+                self._replica, controller, since_ms, cut_positions, is_visible
+            )
         # A retry is answered from the stored revocation.
         revocation = STREAM_SEALED.read(state, domain, subject) or facts_pb2.StreamSealed()
         lacks_events = may_lack_events(state, controller, is_recovering=self._replica.is_recovering)
@@ -129,10 +136,16 @@ class SigningKeyService(ServicePart):
             else:
                 self._check_retention(domain, context.proposal.wall_ms - since_ms)
                 revocation = build_revocation(state, controller, domain, cut_positions, reason)
+            if (trust := read_domain_trust(context.proposal, domain)) is not None:
+                now_ms = context.proposal.wall_ms
+                ca_record = build_revoked_record(trust, min(since_ms or now_ms, now_ms), now_ms)
+                context.write(*trust_key(domain), ca_record)
             context.write(domain, subject, STREAM_SEALED, revocation)
 
         def fill_reply(_: StateView, reply: signing_key_pb2.RevokeControllerResponse) -> None:
             reply.recovering = bool(revocation.deferred_by) if since_ms is None else lacks_events
+            if surviving_writes is not None:
+                reply.surviving_writes.CopyFrom(surviving_writes)
             reply.stream_count = len(revocation.streams)
             reply.voided_event_count = count_voided_events(state, revocation)
 

@@ -22,7 +22,7 @@ from typing import Final
 from cryptography import x509
 
 from controller.fleet.state_view import timestamp
-from controller.fleet.trust import MAX_CAS, MAX_WITHDRAWN, DomainTrust
+from controller.fleet.trust import MAX_CAS, MAX_WITHDRAWN, DomainTrust, withdraw_compromised
 from federation.errors import WrongState
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
 from souverix.state_machine import Transition, Transitions
@@ -85,7 +85,7 @@ def start_ca_rotation(
     """
     record = _init_rotation(trust, rotation_id, now_ms, compromised_ms)
     if compromised_ms is not None:
-        _withdraw_compromised(record, trust, trust.certificates, compromised_ms)
+        withdraw_compromised(record, trust, trust.certificates, compromised_ms)
     return record
 
 
@@ -118,7 +118,7 @@ def start_root_rotation(
         # The attacker could also sign a succession with the old root, so publish none. The new root must be distributed
         # out of band.
         del record.successions[:]
-        _withdraw_compromised(record, trust, roots, compromised_ms)
+        withdraw_compromised(record, trust, roots, compromised_ms)
     return record
 
 
@@ -214,23 +214,6 @@ def _init_rotation(
     if compromised_ms is not None:
         record.rotation.compromise_time.FromMilliseconds(compromised_ms)
     return record
-
-
-def _withdraw_compromised(
-    record: CertificateAuthority,
-    trust: DomainTrust,
-    certificates: Sequence[x509.Certificate],
-    compromised_ms: int,
-) -> None:
-    """Marks `certificates` as withdrawn (no longer trusted), recording the earliest known compromise time."""
-    for certificate in certificates:
-        if not trust.is_withdrawn(certificate):
-            record.withdrawn.add(certificate=to_der(certificate))
-    for withdrawal in record.withdrawn:
-        if not withdrawal.HasField("withdraw_time"):
-            earlier_ms = withdrawal.compromise_time.ToMilliseconds() or compromised_ms
-            withdrawal.compromise_time.FromMilliseconds(min(earlier_ms, compromised_ms))
-    del record.withdrawn[:-MAX_WITHDRAWN]
 
 
 def _get_retained_certificates(trust: DomainTrust) -> list[x509.Certificate]:

@@ -9,8 +9,9 @@ from controller.config.sections import ControllerConfig
 from controller.fleet.twin.hops import hops_between
 from controller.replica.children import get_child_controllers
 from controller.sync.link_scope import get_link_scope
-from federation.errors import NotFound
+from federation.errors import NotFound, WrongState
 from federation.events.identifiers import Lane, StreamId
+from federation.state.lockout import lockout_message
 from federation.state.state import FederationState
 from federation.sync.settings import PeerRole
 from souverix.formats.bundle.layout import AUDITORS
@@ -64,8 +65,12 @@ AUDITOR_PEER = BundlePeer(AUDITORS, "", AuditScope())
 def get_bundle_peer(
     config: ControllerConfig, state: FederationState, controller: str
 ) -> BundlePeer:
-    """Returns the peer with the given controller ID. Raises the same errors as `get_link_scope`."""
+    """Returns the peer with a controller ID. Raises `NotFound`, or `WrongState` for a retired or revoked child."""
     scope = get_link_scope(config, state, controller)
+    if scope.peer_role is PeerRole.CHILD and (
+        message := lockout_message(state, config.controller.domain, scope.peer_domain)
+    ):
+        raise WrongState(message, controller=controller)
     return BundlePeer(controller, scope.peer_domain, scope, scope.peer_role is PeerRole.PARENT)
 
 

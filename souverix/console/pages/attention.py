@@ -92,6 +92,8 @@ NEXT_STEPS = {
     "domain retired": _AUDIT,
     "move not closed": _AUDIT,
     "move stalled": _AUDIT,
+    "node writes not moved": NextStepLink("View node", "/nodes/{id}"),
+    "void writes copied": _AUDIT,
     "stream quarantined": _AUDIT,
     # These problems must be fixed on the controller's host, so the console can only link to the graph.
     "ca key failing": _CONTROLLERS,

@@ -186,6 +186,10 @@ group = Verbs(
     "was unreachable.",
     "reason",
 )
+@option(
+    "--via CONTROLLER",
+    "Show only requests that other controllers received from this controller, or from users of its domain.",
+)
 @listing.options(audit_pb2.ListAuditEntriesRequest)
 def get_audit(session: Session, **option_values: Any) -> None:
     """List audit log entries, newest first.

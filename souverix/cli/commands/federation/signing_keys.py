@@ -185,6 +185,13 @@ def revoke_controller(session: Session, controller: str, **option_values: Any) -
     if option_values["validate_only"]:
         session.output.note(f"dry run result: {outcome}")
     present_write(session, reply, outcome)
+    for description in reply.surviving_writes.descriptions:
+        session.output.warn(f"not invalidated, because another controller signed it: {description}")
+    if reply.surviving_writes.incomplete:
+        session.output.warn(
+            f"other controllers may have signed more writes for {controller}; see `souverixctl get audit "
+            f"--via {controller}` and `souverixctl get attention --kind void-writes-copied`"
+        )
 
 
 @verbs.get.command("unapplied-batches")
