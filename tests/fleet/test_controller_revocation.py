@@ -9,7 +9,13 @@ import pytest
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.node_config import config_of
 from tests.fleet.replacement import rebuild, replacement_token
-from tests.fleet.replication import assert_log_verifies, audit_entries, create_policy, policies
+from tests.fleet.replication import (
+    assert_log_verifies,
+    audit_entries,
+    create_policy,
+    only_peer,
+    policies,
+)
 from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
 
 REVOKE_ZONE = "federation revoke-controller zone-control --reason stolen"
@@ -75,7 +81,7 @@ def test_a_zone_is_locked_out_before_its_streams_end(fleet: Fleet) -> None:
     region.ctl(REVOKE_ZONE)
     fleet.partition(zone)
     zone.start()
-    create_policy(zone, "zone/late", request_id="request-3")
+    create_policy(zone, "zone/late")
     fleet.heal(zone)
     fleet.advance(seconds=RECONNECT_TIME_S)
     assert not policies(region, "zone")
@@ -83,11 +89,10 @@ def test_a_zone_is_locked_out_before_its_streams_end(fleet: Fleet) -> None:
     fleet.heal(region)
     fleet.advance(seconds=RECONNECT_TIME_S)
 
-    for controller in (fleet.root, region, zone):
+    for controller in (fleet.root, region):
         assert policies(controller, "zone").keys() == {"first", "second"}
         assert not controller.attention("STATE_MISMATCH")
-    [item] = region.attention("EVENTS_DROPPED")
-    assert "request-3" in item.cause
+    assert "revoked" in only_peer(zone).last_error
     assert not region.attention("STREAM_QUARANTINED")
 
 
@@ -240,6 +245,8 @@ def test_a_report_says_where_to_find_the_writes_that_it_omits(
     fleet.advance(seconds=3)
 
     root.ctl("federation revoke-controller region-control --reason stolen --void-since", theft)
+    fleet.advance(seconds=5)
+    rebuild(fleet, region)
     fleet.advance(seconds=RECONNECT_TIME_S)
 
     assert voided_requests(root) == {"private-2"}

@@ -24,7 +24,7 @@ _COLLECTIONS: Final = {method.options.write.collection for method in DECLARED} |
 
 
 def is_via_controller(state: FederationState, entry: audit_pb2.AuditEntry, controller: str) -> bool:
-    """Returns whether another controller relied on `controller`, or on its CA, for the identity of an entry's caller."""
+    """Returns whether another controller relied on `controller` or its CA to identify an entry's caller."""
     record = entry.record
     return entry.controller != controller and (
         controller in record.via or record.issued_by in state.keys.list_granted_domains(controller)

@@ -8,12 +8,14 @@ from federation.events.clock import MAX_AHEAD_MS, hlc_to_ms
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
 from federation.events.merge import conflicting_writes
+from federation.writes.node_chains import find_placement_chains
 from federation.writes.pending_records import find_pending_timestamp_caps
 from federation.writes.placement import (
     common_ancestor,
     copy_late_writes,
     find_late_writes,
     find_partial_moves,
+    find_rejected_writes,
     finish_partial_moves,
     former_placements,
     move_node,
@@ -27,6 +29,7 @@ from tests.federation_fixture import ROOT, MemoryController, controller_below, r
 NODE = "nodes/n1"
 OLD = "edge-a1"
 NEW = "edge-a2"
+REGION = "region"
 
 
 class Fleet:
@@ -43,6 +46,18 @@ class Fleet:
         return self.root.submit(
             lambda p: move_node(p, NODE, OLD, NEW, principal="user:alice", request_id="move-1")
         )
+
+
+class RegionalFleet(Fleet):
+    """Both zones are served by one regional controller, whose late writes may therefore be copied."""
+
+    def __init__(self) -> None:
+        self.root = root_controller()
+        self.old = self.new = controller_below(self.root, "region-control", REGION)
+        for domain in (OLD, NEW):
+            self.old.declare(domain, REGION)
+        self.old.submit(create)
+        self.root.receive_from(self.old)
 
 
 def create(proposal: Proposal) -> None:
@@ -200,7 +215,7 @@ def test_values_present_at_the_move_are_not_late_writes() -> None:
 
 
 def test_late_write_supersedes_the_moved_value_that_it_observed() -> None:
-    fleet = Fleet()
+    fleet = RegionalFleet()
     fleet.move()
     set_version(fleet.old, "v2-late")
     fleet.root.receive_from(fleet.old)
@@ -212,7 +227,7 @@ def test_late_write_supersedes_the_moved_value_that_it_observed() -> None:
 
 
 def test_late_write_is_concurrent_with_values_that_it_did_not_observe() -> None:
-    fleet = Fleet()
+    fleet = RegionalFleet()
     fleet.move()
     set_version(fleet.root, "v5", NEW)
     set_version(fleet.old, "v2-late")
@@ -224,7 +239,7 @@ def test_late_write_is_concurrent_with_values_that_it_did_not_observe() -> None:
 
 
 def test_late_write_does_not_supersede_the_copy_of_a_concurrent_value() -> None:
-    fleet = Fleet()
+    fleet = RegionalFleet()
     set_version(fleet.root, "concurrent")
     set_version(fleet.old, "v2")
     fleet.root.receive_from(fleet.old)
@@ -238,7 +253,7 @@ def test_late_write_does_not_supersede_the_copy_of_a_concurrent_value() -> None:
 
 
 def test_second_late_write_does_not_supersede_a_write_in_the_new_domain() -> None:
-    fleet = Fleet()
+    fleet = RegionalFleet()
     fleet.move()
     set_version(fleet.root, "v5", NEW)
 
@@ -251,7 +266,7 @@ def test_second_late_write_does_not_supersede_a_write_in_the_new_domain() -> Non
 
 
 def test_late_write_is_copied_once_even_after_it_is_superseded() -> None:
-    fleet = Fleet()
+    fleet = RegionalFleet()
     fleet.move()
     set_version(fleet.old, "v2-late")
     fleet.root.receive_from(fleet.old)
@@ -265,7 +280,7 @@ def test_late_write_is_copied_once_even_after_it_is_superseded() -> None:
 
 
 def test_late_deletion_reaches_the_node_in_its_new_domain() -> None:
-    fleet = Fleet()
+    fleet = RegionalFleet()
     fleet.move()
     fleet.old.submit(
         lambda p: p.write(
@@ -282,7 +297,7 @@ def test_late_deletion_reaches_the_node_in_its_new_domain() -> None:
 
 
 def test_only_the_controller_that_moved_the_node_copies_late_writes() -> None:
-    fleet = Fleet()
+    fleet = RegionalFleet()
     fleet.move()
     fleet.old.receive_from(fleet.root)
     set_version(fleet.old, "v2-late")
@@ -291,9 +306,9 @@ def test_only_the_controller_that_moved_the_node_copies_late_writes() -> None:
 
 
 def test_late_write_follows_a_node_that_moved_again() -> None:
-    fleet = Fleet()
+    fleet = RegionalFleet()
     fleet.move()
-    fleet.root.declare("edge-a3", ROOT)
+    fleet.root.declare("edge-a3", REGION)
     fleet.root.submit(lambda p: move_node(p, NODE, NEW, "edge-a3", principal="user:alice"))
     set_version(fleet.old, "v2-late")
     fleet.root.receive_from(fleet.old)
@@ -305,7 +320,7 @@ def test_late_write_follows_a_node_that_moved_again() -> None:
 
 
 def test_move_known_only_to_the_new_domain_is_completed_with_later_writes() -> None:
-    whole, fleet = Fleet(), Fleet()
+    whole, fleet = RegionalFleet(), RegionalFleet()
     placement = whole.move()
     assert not find_partial_moves(whole.root.state, whole.root.name, NODE)
     fleet.root.submit(lambda p: p.write(NEW, NODE, PLACEMENT, placement, principal="user:alice"))
@@ -319,3 +334,86 @@ def test_move_known_only_to_the_new_domain_is_completed_with_later_writes() -> N
     assert versions(fleet.root, NEW) == {"v2-late"}
     assert not find_partial_moves(fleet.root.state, fleet.root.name, NODE)
     assert not find_late_writes(fleet.root.state, fleet.root.name, NODE)
+
+
+def place(controller: MemoryController, target: str, epoch: int, chain_id: str = "") -> None:
+    """Overwrites the old domain's placement."""
+    claim = facts_pb2.Placement(
+        domain=target, epoch=epoch, chain_id=chain_id, moved_from_domain=NEW
+    )
+    controller.submit(lambda p: p.write(OLD, NODE, PLACEMENT, claim, principal="user:alice"))
+
+
+def list_homes(controller: MemoryController) -> list[str | None]:
+    state = controller.state
+    chains = find_placement_chains(state, state, NODE, state.domains_of_subject[NODE])
+    return [chain.home_domain for chain in chains]
+
+
+def test_a_zones_late_write_is_not_copied_to_its_sibling() -> None:
+    fleet = Fleet()
+    fleet.move()
+    assert not list(find_rejected_writes(fleet.root.state, NODE))
+    set_version(fleet.old, "v2-late")
+    fleet.root.receive_from(fleet.old)
+
+    assert fleet.root.submit(lambda p: copy_late_writes(p, NODE)) == 0
+    [(_, rejected)] = find_rejected_writes(fleet.root.state, NODE)
+    assert rejected.request_id == "set-v2-late"
+
+
+def test_a_second_move_does_not_take_a_late_write_out_of_its_writers_subtree() -> None:
+    fleet = RegionalFleet()
+    fleet.move()
+    fleet.root.declare("outside", ROOT)
+    fleet.root.submit(lambda p: move_node(p, NODE, NEW, "outside", principal="user:alice"))
+    set_version(fleet.old, "v2-late")
+    fleet.root.receive_from(fleet.old)
+
+    assert [fleet.root.submit(lambda p: copy_late_writes(p, NODE)) for _ in range(2)] == [1, 0]
+    assert versions(fleet.root, "outside") == {"v1"}
+
+
+def test_a_zone_cannot_get_a_write_copied_by_faking_a_partial_move() -> None:
+    fleet = Fleet()
+    placement = fleet.move()
+    fleet.old.receive_from(fleet.root)
+    place(fleet.old, OLD, 1, placement.chain_id)
+    set_version(fleet.old, "v2-late")
+    fleet.root.receive_from(fleet.old)
+    assert find_partial_moves(fleet.root.state, fleet.root.name, NODE)
+
+    fleet.root.submit(lambda p: finish_partial_moves(p, NODE))
+
+    assert versions(fleet.root, NEW) == {"v1"}
+
+
+@pytest.mark.parametrize("target", [OLD, NEW, "nowhere"])
+@pytest.mark.parametrize("home", [NEW, "hall"])
+def test_a_former_controller_can_neither_reclaim_nor_hide_a_node(target: str, home: str) -> None:
+    fleet = Fleet()
+    fleet.move()
+    if home != NEW:
+        fleet.new.receive_from(fleet.root)
+        fleet.new.declare(home, NEW)
+        fleet.new.submit(lambda p: move_node(p, NODE, NEW, home, principal="user:alice"))
+        fleet.root.receive_from(fleet.new)
+    fleet.old.receive_from(fleet.root)
+
+    place(fleet.old, target, 99)
+    fleet.root.receive_from(fleet.old)
+
+    assert list_homes(fleet.root)[0] == home
+
+
+def test_a_zone_can_move_a_node_that_has_returned_to_it() -> None:
+    fleet = Fleet()
+    fleet.move()
+    fleet.root.submit(lambda p: move_node(p, NODE, NEW, OLD, principal="user:alice"))
+    fleet.old.receive_from(fleet.root)
+    fleet.old.declare("hall", OLD)
+
+    fleet.old.submit(lambda p: move_node(p, NODE, OLD, "hall", principal="user:alice"))
+    fleet.root.receive_from(fleet.old)
+
+    assert list_homes(fleet.root) == list_homes(fleet.old) == ["hall"]

@@ -212,9 +212,8 @@ def test_late_write_to_a_moved_node_loses_to_its_new_master(
     move(fleet)
     fleet.other.receive_from(fleet.root)
     set_version(fleet.other, OTHER, "the new master's")
-    fleet.zone.now_ms += 60_000
-    set_version(fleet.zone, ZONE, "late")
-    fleet.root.receive_from(fleet.zone)
+    fleet.root.now_ms += 60_000
+    set_version(fleet.root, ZONE, "late")
     assert fleet.root.submit(lambda p: copy_late_writes(p, NODE)) == 1
     fleet.sync()
     for place in (fleet.root, fleet.other):

@@ -172,8 +172,8 @@ def test_a_late_write_in_the_old_domain_is_demoted(fleet: Fleet) -> None:
     fleet.move()
     fleet.other.receive_from(fleet.region)
     fleet.write(fleet.other, domain=OTHER)
-    fleet.write(fleet.zone)
-    fleet.region.receive_from(fleet.zone)
+    fleet.write(fleet.root)
+    fleet.region.receive_from(fleet.root)
     assert fleet.region.submit(lambda p: copy_late_writes(p, NODE)) == 1
     assert fleet.outcome(OTHER) == ("other", "OTHER_RANKS_LAST")
 

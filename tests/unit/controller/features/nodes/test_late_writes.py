@@ -55,6 +55,7 @@ async def test_late_write_from_a_disconnected_zone_is_copied_once_and_audited(
 ) -> None:
     async with root_served(tmp_path / "root") as root:
         zone = await declare_zone(root)
+        zone.declare("hall", "edge-a1")
         zone.submit(
             lambda p: [
                 p.write("edge-a1", NODE, ASPECTS[aspect], body, principal="user:alice")
@@ -67,7 +68,7 @@ async def test_late_write_from_a_disconnected_zone_is_copied_once_and_audited(
         )
         await hand_over(zone, root)
         await root.replica.journal().submit(
-            lambda p: move_node(p, NODE, "edge-a1", ROOT, principal="user:alice")
+            lambda p: move_node(p, NODE, "edge-a1", "hall", principal="user:alice")
         )
         zone.submit(
             lambda p: p.write(
@@ -79,10 +80,10 @@ async def test_late_write_from_a_disconnected_zone_is_copied_once_and_audited(
             await hand_over(zone, root)
             async with asyncio.timeout(DEADLINE_S):
                 async for applied in changes.commits():
-                    if any(key == Key(ROOT, NODE, NODE_SPEC) for key in applied.keys):
+                    if any(key == Key("hall", NODE, NODE_SPEC) for key in applied.keys):
                         break
 
-        [carried] = root.replica.state.siblings(Key(ROOT, NODE, NODE_SPEC))
+        [carried] = root.replica.state.siblings(Key("hall", NODE, NODE_SPEC))
         assert carried.body().region == "late"
         assert carried.principal == "user:bob"
         actions = [item.write.body().action for item in root.replica.state.audits]
