@@ -232,7 +232,7 @@ class CertificateAuthenticator:
         """Raises `ClientRejected` if the client's domain is not trusted here, its CA is compromised, or a registered
         check fails.
         """
-        self._check_domain(client.identity)
+        self._check_domain(client.domain)
         if client.identity.kind is Kind.CONTROLLER:
             trust = read_domain_trust(self._state, client.domain)
             if (
@@ -249,19 +249,19 @@ class CertificateAuthenticator:
                 )
         for check in self.checks:
             check(client)
+        self._reject_downstream_user(client.identity)
 
-    def _check_domain(self, identity: Identity) -> None:
-        """Rejects the clients of a retired or locked-out domain, and the users of a downstream domain.
-
-        This controller would sign such a user's writes, so revoking the user's own controller could not void them.
-        """
-        domain, own_domain = identity.domain, self._own_domain
+    def _check_domain(self, domain: str) -> None:
         if message := retirement_message(self._state, domain):
             raise ClientRejected(
                 grpc.StatusCode.UNAUTHENTICATED, Reason.DOMAIN_RETIRED.value, message
             )
-        if message := lockout_message(self._state, own_domain, domain):
+        if message := lockout_message(self._state, self._own_domain, domain):
             raise ClientRejected(grpc.StatusCode.UNAUTHENTICATED, Reason.REVOKED.value, message)
+
+    def _reject_downstream_user(self, identity: Identity) -> None:
+        """Rejects a descendant's user, whose writes here would outlive the revocation of that descendant."""
+        domain, own_domain = identity.domain, self._own_domain
         if (
             identity.kind is Kind.USER
             and domain != own_domain

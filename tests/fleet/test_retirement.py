@@ -9,7 +9,7 @@ def test_a_retired_zone_is_locked_out_and_continues_within_its_autonomy(fleet: F
     root, zone = fleet.root, fleet.add_controller("zone")
     fleet.add_node("edge-1", zone)
     fleet.ctl("--context", "bob", "auth", "join", zone.create_token("--user", "bob"))
-    root.ctl("auth whoami", user="bob")
+    zone.ctl("auth whoami", user="bob")
     root.ctl("set authority zone --autonomy isolated,policies")
     fleet.advance(seconds=3)
     assert "versions" not in zone.ctl("get authority zone").out

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import pytest
 
+from federation.events.aspects import NODE_SPEC
 from souverix.v1 import domain_pb2, node_pb2
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.node_config import config_file, config_of
 from tests.fleet.replication import open_conflicts, restore_snapshot, take_snapshot
 from tests.fleet.runtime import Host
+from tests.fleet.theft import commit
 
 SOAK_TIME_S = 8
 STAGED = f"--wave 1% --max-unavailable 1 --soak-time {SOAK_TIME_S}s"
@@ -202,12 +204,11 @@ def test_a_tag_that_arrives_after_a_move_assigns_the_stable_revision(
     root, destination = fleet.root, fleet.add_controller("destination")
     zone.ctl("create node n1")
     create_paused_trial(fleet, destination)
-    fleet.partition(zone)
-    fleet.advance(seconds=1)
     root.api.MoveNode(node_pb2.MoveNodeRequest(name="nodes/n1", domain="destination"))
-    zone.ctl("set node n1 --tag trial")
-    fleet.heal(zone)
-    fleet.advance(seconds=RECONNECT_TIME_S)
+    spec = node_pb2.NodeSpec(tags=["trial"])
+    commit(
+        fleet, root, lambda p: p.write("zone", "nodes/n1", NODE_SPEC, spec, principal="user:bob")
+    )
     assert destination.node("n1").assigned_revisions["domains/destination/policies/trial"]
 
 

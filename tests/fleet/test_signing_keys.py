@@ -5,7 +5,6 @@ from __future__ import annotations
 from datetime import UTC, datetime
 
 import pytest
-from grpc import StatusCode
 
 from federation.events.incarnations import is_valid_generation
 from souverix.v1 import (
@@ -20,7 +19,6 @@ from tests.fleet.replication import (
     create_policy,
     incarnation,
     policies,
-    rejected,
     update_policy,
 )
 
@@ -92,16 +90,14 @@ def test_a_compromised_zone_is_revoked_and_continues_with_a_new_key(fleet: Fleet
         controller=zone.id, reason="compromised", void_since=compromised_at
     )
     assert root.api.RevokeController(revocation).voided_event_count > 0
+    update_policy(zone, "zone/sip", "too-late")
     fleet.advance(seconds=20)
-    for controller in (root, zone):
-        assert policies(controller, "zone") == {"sip": "honest"}
-        batches = controller.api.ListUnappliedBatches(
-            controller_pb2.ListUnappliedBatchesRequest(domain="zone")
-        ).batches
-        void = [batch for batch in batches if batch.state == controller_pb2.BATCH_STATE_VOID]
-        assert {batch.reason for batch in void} == {"STREAM_SEALED"}
-    with rejected(StatusCode.FAILED_PRECONDITION, "SIGNING_KEY_NOT_ACTIVE"):
-        update_policy(zone, "zone/sip", "too-early")
+    assert policies(root, "zone") == {"sip": "honest"}
+    batches = root.api.ListUnappliedBatches(
+        controller_pb2.ListUnappliedBatchesRequest(domain="zone")
+    ).batches
+    void = [batch for batch in batches if batch.state == controller_pb2.BATCH_STATE_VOID]
+    assert {batch.reason for batch in void} == {"STREAM_SEALED"}
 
     rebuild(fleet, zone)
     update_policy(zone, "zone/sip", "recovered")

@@ -7,6 +7,7 @@ from securesystemslib.signer._crypto_signer import CryptoSigner
 
 from souverix.v1 import artifact_pb2
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
+from tests.fleet.replacement import rebuild
 from tests.unit.controller.features.supply.signers import (
     DIGEST,
     enveloped,
@@ -68,11 +69,15 @@ def test_a_former_key_verifies_no_new_artifact(
 
 
 def test_a_revocation_invalidates_new_and_already_accepted_summaries(
-    fleet: Fleet, zone: Controller, summaries: dict[str, artifact_pb2.SignedEnvelope]
+    fleet: Fleet,
+    region: Controller,
+    zone: Controller,
+    summaries: dict[str, artifact_pb2.SignedEnvelope],
 ) -> None:
     assert verify(zone, "accepted", summaries["new"]).state == VERIFIED
 
     fleet.root.ctl("federation revoke-controller region-control --reason=stolen")
+    rebuild(fleet, region)
     fleet.advance(seconds=RECONNECT_TIME_S)
 
     for name, summary in summaries.items():

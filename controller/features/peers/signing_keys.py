@@ -13,8 +13,8 @@ from controller.auth.methods import method_for_request
 from controller.auth.scope import UNKNOWN_DOMAIN, find_root_domain
 from controller.errors.exceptions import partial_write
 from controller.features.peers.key_change import store_genesis
-from controller.fleet.audit.entries import write_audit
 from controller.features.peers.surviving_writes import list_surviving_writes
+from controller.fleet.audit.entries import write_audit
 from controller.fleet.recovery import require_not_recovering
 from controller.fleet.state_view import StateView
 from controller.fleet.trust import build_revoked_record, read_domain_trust, trust_key
