@@ -7,9 +7,10 @@ untrusted, and root itself writes files only to the configuration directory.
 from __future__ import annotations
 
 import asyncio
+import os
 from itertools import takewhile
 from pathlib import Path
-from typing import BinaryIO
+from typing import Any, BinaryIO
 
 import click
 
@@ -42,6 +43,7 @@ from controller.install.host import (
     make_service_directory,
     write_to_config_dir,
 )
+from controller.install.root_replacement import KeyReplacement
 from controller.pki.credentials import load_signer
 from controller.pki.restore_proof import compute_restore_proof
 from controller.replica.continuity import IncarnationFile
@@ -50,6 +52,7 @@ from souverix.diagnosis.service import Service, explain_unwritable
 from souverix.formats.backup.layout import FILES
 from souverix.formats.backup.reader import BackupReader
 from souverix.settings.commands import StrictCommand
+from souverix.settings.options import option
 from souverix.trust.durable_files import write_durably
 
 
@@ -68,8 +71,41 @@ from souverix.trust.durable_files import write_durably
     is_flag=True,
     help="Restore nothing, and print the running controller's proof for `souverixctl --restore-proof`.",
 )
+@click.option(
+    "--replace-keys",
+    is_flag=True,
+    help="Give the root controller new keys, and invalidate all its writes since the backup. Use this "
+    "if its keys were stolen or lost. Requires the offline keys.",
+)
+@option(
+    "--root-key FILE",
+    "With --replace-keys: the current root key.",
+    type=click.Path(path_type=Path),
+    default="offline/root-key.pem",
+)
+@option(
+    "--root-chain FILE",
+    "With --replace-keys: the root key chain, if the root key has been rotated.",
+    type=click.Path(path_type=Path),
+)
+@option(
+    "--ca-dir DIR",
+    "With --replace-keys: the directory of the current root CA.",
+    type=click.Path(path_type=Path),
+    default="offline",
+)
+@option(
+    "--passphrase-file FILE",
+    "With --replace-keys: the passphrase of the offline keys. Default: prompt for it.",
+    type=click.File("rb"),
+)
 def restore_command(
-    file: Path | None, path: Path, key_file: BinaryIO | None, print_proof: bool
+    file: Path | None,
+    path: Path,
+    key_file: BinaryIO | None,
+    print_proof: bool,
+    replace_keys: bool,
+    **offline_keys: Any,
 ) -> None:
     """Restore a controller from a manual or scheduled backup.
 
@@ -103,6 +139,7 @@ def restore_command(
         if config.log.is_supervised_etcd:
             with service.as_user():  # The path comes from the backup, so never run it as root.
                 find_etcd(config.log.etcd_binary)
+        replacement = KeyReplacement(config, **offline_keys) if replace_keys else None
         _prepare_directories(config, service)
         is_root = service.is_other_user
         with service.as_user(), show_progress("restoring", file) as progress:
@@ -133,7 +170,22 @@ def restore_command(
                     "its directory writable by the service user or choose a path in the "
                     "configuration directory, then rerun this command"
                 )
-    _print_restore_result(restore_result, config)
+        if replacement is None:
+            _print_restore_result(restore_result, config)
+        elif restore_result.later_commits:
+            raise RestoreRejected(
+                "no keys were replaced, because the event log has commits that are newer than the "
+                f"backup; {log_removal_instructions(config)}, and run this command again"
+            )
+        else:
+            replacement.run(reader.manifest, service)
+            click.echo(
+                "restored with new keys; this controller's writes since the backup, its join tokens "
+                "and its users' certificates are no longer valid\nonce it is running, issue a certificate "
+                "with `souverix-controller issue-user`, and list the revocations to repeat with:\n  "
+                f"{PREVIEW_COMMAND}\nadd other replicas with `join`, or from a new backup"
+            )
+    _print_file_notes(restore_result)
     start_command = f"systemctl enable --now {service.unit.removesuffix('.service')}"
     click.echo(
         f"next step: {start_command if service.unit else f'souverix-controller run --config {path}'}"
@@ -210,11 +262,16 @@ def _print_restore_result(restore_result: RestoreResult, config: ControllerConfi
             "this replica is the first member of a new etcd cluster. Add the other replicas with "
             "`join` instead of restoring them"
         )
+
+
+def _print_file_notes(restore_result: RestoreResult) -> None:
     for file in (
         entry for entry in restore_result.existing_files if entry.setting != MOVES_SETTING
     ):
         click.echo(f"  {file.setting}: kept the existing file {file.path}")
-    for file in restore_result.missing_files:
+    for file in (
+        entry for entry in restore_result.missing_files if not os.path.lexists(entry.path)
+    ):
         click.echo(
             f"  {file.setting}: {file.path} is missing and is not in the backup; restore it manually"
         )

@@ -57,11 +57,7 @@ class DomainKeys:
     @property
     def seeds(self) -> list[bytes]:
         """The current seed and all previous seeds."""
-        return [
-            seed
-            for name, seed in self._store.shared.entries.items()
-            if name.startswith(_SEED_PREFIX)
-        ]
+        return [seed for name, seed in self._store.shared.entries.items() if is_seed_entry(name)]
 
     @property
     def is_seed_outdated(self) -> bool:
@@ -134,6 +130,11 @@ class DomainKeys:
 def seed_entry_name(controller: str, sealed_incarnation: str = "") -> str:
     """Returns the key store entry name for a controller's seed. `sealed_incarnation` is empty if never revoked."""
     return f"{_SEED_PREFIX}{controller}/{sealed_incarnation or 0}"
+
+
+def is_seed_entry(name: str) -> bool:
+    """Returns whether a key store entry contains a seed."""
+    return name.startswith(_SEED_PREFIX)
 
 
 def new_seed() -> bytes:

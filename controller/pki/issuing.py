@@ -205,19 +205,13 @@ class Issuer:
         Raises `CaUnavailable`, `CertificateRejected` or `NameInvalid`.
         """
         current_certificate, ca = self._authenticator.credentials.current.leaf, self.current_ca()
-        controller_name = get_domain_dns_name(ca.path, ca.identity.trust_domain)
-        dns_names = [
-            name
-            for name in get_dns_names(current_certificate)
-            if name not in (controller_name, get_node_server_name(controller_name))
-        ]
         leaf = ca.issue(
             public_key,
             Kind.CONTROLLER,
             certificate_identity(current_certificate).name,
             self.now(),
             lifetime=self.controller_lifetime,
-            servers=ServerNames(dns_names, get_ip_addresses(current_certificate)),
+            servers=get_extra_server_names(ca, current_certificate),
             renewed_from=current_certificate,
         )
         return (leaf, *ca.intermediates)
@@ -288,3 +282,14 @@ def load_issuer(
     except CaUnavailable as error:
         raise ConfigError(f"ca: {error}") from error
     return issuer
+
+
+def get_extra_server_names(ca: IssuingCa, leaf: x509.Certificate) -> ServerNames:
+    """Returns the names in a controller certificate other than those that `ca` adds by itself."""
+    controller_name = get_domain_dns_name(ca.path, ca.identity.trust_domain)
+    dns_names = [
+        name
+        for name in get_dns_names(leaf)
+        if name not in (controller_name, get_node_server_name(controller_name))
+    ]
+    return ServerNames(dns_names, get_ip_addresses(leaf))

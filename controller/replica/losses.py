@@ -18,6 +18,7 @@ from controller.fleet.supply.missing_content import (
 from controller.pki.domain_keys import DomainKeys
 from controller.replica.replica import Replica
 from controller.replica.revoked_writes import list_revoked_writes
+from controller.replica.voided_decisions import scan_voided_decisions
 from controller.scheduling.sliced_scan import iter_in_slices
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Origin, StreamId
@@ -32,15 +33,19 @@ READ_BYTES = 256 * 1024
 
 
 async def list_losses(replica: Replica) -> list[Loss]:
-    """Lists the data lost in the last restore: audit entries, artifact content and secret decryption keys.
+    """Lists the data lost in the last restore: voided decisions, audit entries, artifact content and secret keys.
 
     The list starts with the writes of revoked users, and can grow while events are still being recovered from peers.
     The caller must filter the list by the user's permissions. Raises `LogError`.
     """
     audit_gaps = await _find_audit_gaps(replica)
     secrets = [loss async for loss in iter_in_slices(scan_secrets(replica)) if loss is not None]
+    decisions = [
+        loss async for loss in iter_in_slices(scan_voided_decisions(replica)) if loss is not None
+    ]
     return [
         *await list_revoked_writes(replica),
+        *decisions,
         *audit_gaps,
         *_find_missing_content(replica),
         *secrets,

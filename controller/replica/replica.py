@@ -59,6 +59,7 @@ from controller.replica.retrying_commits import (
     record_restore,
     run_with_retries,
 )
+from controller.replica.root_replacement import publish_replacement
 from controller.replica.tree_position import check_parent
 from controller.replica.writes import Forwarder, Writer
 from controller.scheduling.steady_clock import SteadyClock
@@ -637,6 +638,8 @@ class Replica:
             self.telemetry,
             self.steady_clock.parent_ms,
         )
+        if not await publish_replacement(self.state, self.signer.store, journal):
+            return
         blocked_reason = self._blocked_reason = self.signing_blocked
         self._blocked_changed.clear()
         if not blocked_reason and not (

@@ -10,7 +10,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from federation.events.aspects import AUDIT, AUTHORITY, DROPPED_EVENTS, KEY_GRANT, POLICY_REVISION
+from federation.events.aspects import (
+    AUDIT,
+    AUTHORITY,
+    DROPPED_EVENTS,
+    KEY_GRANT,
+    MEMBERSHIP_COPY,
+    POLICY_REVISION,
+)
 from federation.events.causality import CausalContext, covers, join
 from federation.events.chain import PRUNABLE_LANES
 from federation.events.codec import (
@@ -33,6 +40,10 @@ from souverix.internal.v1 import snapshot_pb2
 #: Reports consist of these aspects. If they were tracked, two controllers could report each other's reports forever.
 _UNREPORTED_ASPECTS = (AUDIT, DROPPED_EVENTS)
 
+#: Limits on the voided membership copies that are kept per domain, so that they fit in a report.
+MAX_COPIES = 256
+MAX_COPY_BYTES = 128 * 1024
+
 
 class VoidedEvents:
     """The events in this log that have no effect because of a revocation."""
@@ -45,6 +56,8 @@ class VoidedEvents:
         self.grants: set[str] = set()
         #: The possibly pruned writes that void or dropped events had superseded (`federation.writes.pruned_values`).
         self.missing_predecessors: dict[Key, CausalContext] = {}
+        #: The ciphertexts of each domain's voided membership copies. A final empty entry means that there were more.
+        self.copies: dict[str, list[bytes]] = {}
         #: The streams in which void events are pruned.
         self._pruned_streams: set[StreamId] = set()
         #: The keys of each stream's dropped events, until the replay reaches the truncation.
@@ -64,7 +77,18 @@ class VoidedEvents:
         for write in reported:
             if write.aspect in (AUTHORITY, KEY_GRANT) and len(self.grants) < MAX_TRACKED_EVENTS:
                 self.grants.add(write.subject[:MAX_NAME_LENGTH])
+            elif write.aspect == MEMBERSHIP_COPY:
+                self._keep_copy(stream.domain, write.body().ciphertext)
         self.events.add(stream.domain, reported)
+
+    def _keep_copy(self, domain: str, ciphertext: bytes) -> None:
+        """Keeps the oldest copies, so that a thief cannot displace those from before the theft."""
+        copies = self.copies.setdefault(domain, [])
+        if copies[-1:] != [b""] and ciphertext not in copies:
+            size_bytes = sum(map(len, copies)) + len(ciphertext)
+            copies.append(
+                ciphertext if len(copies) < MAX_COPIES and size_bytes <= MAX_COPY_BYTES else b""
+            )
 
     def add_unapplied(self, stream: StreamId, stream_state: StreamState) -> None:
         """Tracks a stream's stored events that are neither applied nor tracked yet."""
@@ -159,12 +183,15 @@ class VoidedEvents:
             stored.missing_predecessors.add(
                 domain=domain, subject=subject, aspect=aspect, context=map(dot_to_message, context)
             )
+        for domain, copies in self.copies.items():
+            stored.copies.add(domain=domain, membership_copies=copies)
         return stored.SerializeToString()
 
     def restore(self, stored: snapshot_pb2.VoidedEvents) -> None:
         """Restores everything from a checkpoint."""
         self.events.restore(stored.events)
         self.grants.update(stored.grants)
+        self.copies.update((each.domain, list(each.membership_copies)) for each in stored.copies)
         self._revisions.update(stored.revisions)
         for entry in stored.streams:
             stream = stream_from_message(entry.stream)

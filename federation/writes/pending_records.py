@@ -75,6 +75,9 @@ def iter_pending_drop_records(
             record = events.build_record(domain)
             record.voided = bool(suffix)
             record.late_batch_limit_reached = record.voided and domain in full_domains
+            if record.voided and state.authority.get_path(own_domain) == (domain, own_domain):
+                # A replaced root has no parent that could tell it which of its decisions are void.
+                record.membership_copies.extend(state.voided.copies.get(domain, ()))
             subject = f"drops/{state.controller}/{domain}{suffix}"
             key = Key(
                 _find_record_domain(state, own_domain, subject, record), subject, DROPPED_EVENTS

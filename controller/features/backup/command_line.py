@@ -23,6 +23,7 @@ from controller.replica.blobs import BlobStoreError
 from souverix.formats.backup.keys import read_key
 from souverix.formats.backup.layout import InvalidBackup
 from souverix.formats.backup.reader import BackupReader
+from souverix.formats.bundle.root_chain import InvalidRootFile
 from souverix.payloads.errors import PayloadError
 from souverix.settings.commands import StrictCommand
 from souverix.trust.errors import TrustError
@@ -31,6 +32,7 @@ from souverix.trust.keys import MAX_KEY_BYTES, EncryptionKey
 #: Errors that an operator can fix, which are printed without a traceback.
 _OPERATOR_ERRORS = (
     InvalidBackup, RestoreRejected, ConfigError, LogError, TrustError, BlobStoreError, PayloadError, OSError,
+    InvalidRootFile,
 )  # fmt: skip
 
 file_argument = click.argument("file", type=click.Path(path_type=Path))

@@ -111,12 +111,14 @@ def start_root_rotation(
     record.rotation.replaces_root = record.rotation.signed = True
     record.certificates.append(new_root.ca_certificate)
     record.roots[:] = [*map(to_der, roots[: MAX_ROOTS - 1]), new_root.succession.next]
+    record.controller_successions.append(new_root.succession)
+    del record.controller_successions[:-MAX_SUCCESSIONS]
     if compromised_ms is None:
         record.successions.append(new_root.succession)
         del record.successions[:-MAX_SUCCESSIONS]
     else:
-        # The attacker could also sign a succession with the old root, so publish none. The new root must be distributed
-        # out of band.
+        # The attacker could also sign a succession with the old root, so clients get none, and must receive the new
+        # root out of band.
         del record.successions[:]
         withdraw_compromised(record, trust, roots, compromised_ms)
     return record
@@ -234,8 +236,9 @@ def _finish_rotation(record: CertificateAuthority, trust: DomainTrust, now_ms: i
         to_der(cert) for cert in trust.certificates if cert in retained_certificates
     ]
     record.roots[:] = [to_der(root) for root in trust.roots if root in retained_certificates]
-    while record.successions and record.successions[-1].next not in record.roots:
-        del record.successions[-1]
+    for successions in (record.successions, record.controller_successions):
+        while successions and successions[-1].next not in record.roots:
+            del successions[-1]
     for certificate in outgoing_certificates(trust):
         if not trust.is_withdrawn(certificate):
             record.withdrawn.add(certificate=to_der(certificate))
