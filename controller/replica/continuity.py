@@ -49,7 +49,7 @@ from controller.eventlog.witness import (
     is_log_lost,
 )
 from controller.scheduling.steady_clock import wall_clock_ms
-from federation.events.incarnations import choose_restored_incarnation
+from federation.events.incarnations import choose_restored_incarnation, without_placeholder
 from federation.state.state import FederationState
 from souverix.trust.durable_files import write_durably
 
@@ -162,13 +162,15 @@ class ContinuityGuard:
             else log_incarnation
         )
         is_restored = stored.has_ended or continuity is not Continuity.SAME
-        needs_new_incarnation = is_restored and not "" < stored.incarnation < adopted_incarnation
+        needs_new_incarnation = is_restored and not "" < stored.incarnation < without_placeholder(
+            adopted_incarnation
+        )
         incarnation = known_incarnation = max(incarnation, adopted_incarnation)
         if needs_new_incarnation:
             incarnation = choose_incarnation_after(known_incarnation)
         if incarnation > log_incarnation and self._etcd is not None:
             announced_incarnation = await self._etcd.replicas.announce_incarnation(
-                incarnation, unless_above=known_incarnation
+                without_placeholder(incarnation), unless_above=known_incarnation
             )
             # The store can be restored again between the announcement and its result.
             if announced_incarnation > known_incarnation:
@@ -282,7 +284,9 @@ class IncarnationFile:
         """
         with self._lock:
             self._store(
-                StoredIncarnation(max(incarnation, self.load().incarnation), has_ended=True)
+                StoredIncarnation(
+                    max(without_placeholder(incarnation), self.load().incarnation), has_ended=True
+                )
             )
 
     def _store(self, content: StoredIncarnation) -> None:
@@ -293,6 +297,7 @@ class IncarnationFile:
 
         With `required=False`, a failure is only logged. This is safe if the log already records the incarnation.
         """
+        incarnation = without_placeholder(incarnation)
         try:
             with self._lock:
                 if incarnation > self.load().incarnation:

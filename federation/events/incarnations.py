@@ -85,6 +85,11 @@ def get_waiting_incarnation(revoked_incarnation: str) -> str:
     return f"{get_generation(revoked_incarnation)}.revoked"
 
 
+def without_placeholder(incarnation: str) -> str:
+    """Undoes `get_waiting_incarnation`. The placeholder must not outlive its revocation, which can become void."""
+    return incarnation.replace(".revoked", "")
+
+
 def move_to_generation(incarnation: str, generation: str) -> str:
     """Returns the incarnation in `generation` that has the same restore number, if any."""
     return generation + incarnation.removeprefix(get_generation(incarnation))

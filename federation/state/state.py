@@ -38,6 +38,7 @@ from federation.events.incarnations import (
     get_restore_number,
     get_waiting_incarnation,
     move_to_generation,
+    without_placeholder,
 )
 from federation.events.merge import (
     Precedence,
@@ -214,13 +215,17 @@ class FederationState:
         An incarnation ends when an upstream controller revokes its streams, or when a fork repair truncates them.
         """
         revoked = self.validity.restrictions.revoked_incarnation(self.controller)
-        repaired = (truncation.incarnation for truncation in self.validity.discovered.truncations)
+        repaired = (
+            without_placeholder(truncation.incarnation)
+            for truncation in self.validity.discovered.truncations
+        )
         return max(FIRST_INCARNATION, revoked and get_waiting_incarnation(revoked), *repaired)
 
     def get_own_incarnation(self, at_least: str = "") -> str:
         """Returns the lowest incarnation, from `at_least` on, under which the log allows this controller to write."""
         streams = self.stream_directory.list_written_by(self.controller)
         used = {stream.origin.incarnation for stream in streams}
+        at_least = without_placeholder(at_least)
         incarnation = max(at_least, self.get_minimum_incarnation(), *used)
         # Until a stream has it, the restore number is the only evidence of a restore, and must outlast a revocation.
         if get_restore_number(at_least) > max(map(get_restore_number, (incarnation, *used))):

@@ -5,21 +5,25 @@ from __future__ import annotations
 from copy import deepcopy
 from datetime import UTC, datetime
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
-from controller.errors.exceptions import WriteOutcomeUnknown
+from controller.errors.exceptions import JournalClosed, WriteOutcomeUnknown
 from controller.fleet.trust import read_domain_trust, trust_key
 from controller.pki.key_store import KeyStore
+from controller.replica import root_replacement
 from federation.events.aspects import RETIREMENT, STREAM_SEALED
 from federation.writes.proposal import Proposal
+from federation.writes.root_replacement import write_genesis_step
 from federation.writes.stream_revocation import build_revocation
+from souverix.internal.v1.facts_pb2 import Genesis
 from souverix.trust.ca import new_root
 from souverix.trust.certificates import to_der
 from souverix.trust.files import TrustFiles
 from souverix.trust.keys import new_tls_key
 from tests.fleet import theft
-from tests.fleet.fleet import ROOT, TRUST_DOMAIN, Controller, Fleet
+from tests.fleet.fleet import RECONNECT_TIME_S, ROOT, TRUST_DOMAIN, Controller, Fleet
 from tests.fleet.replication import assert_log_verifies, create_policy, policies
 from tests.fleet.runtime import Output
 
@@ -76,6 +80,7 @@ def test_confirmation_lists_the_voided_decisions_until_they_are_repeated(fleet: 
 
 def test_child_follows_the_replacement_although_the_thief_has_cut_it_off(fleet: Fleet) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
+    fleet.add_node("edge", zone)
     backup, files = root.back_up(), TrustFiles.in_directory(zone.data_dir / "keys")
     roots, now = files.read().roots, datetime.now(UTC)
     forged_root = new_root(new_tls_key(), TRUST_DOMAIN, ROOT, now)
@@ -105,6 +110,7 @@ def test_child_follows_the_replacement_although_the_thief_has_cut_it_off(fleet: 
         change_root_ca(proposal)
 
     create_policy(zone, "zone/before")
+    root.ctl("pki rotation start zone --compromised-since 1h")
     fleet.advance(seconds=3)
     fleet.partition(zone)
     first_offset = theft.replica_of(root).state.next_offset
@@ -129,6 +135,8 @@ def test_child_follows_the_replacement_although_the_thief_has_cut_it_off(fleet: 
 
     assert sorted(policies(root, "zone")) == ["after", "before"]
     assert files.read().roots == roots
+    fleet.advance(seconds=2 * RECONNECT_TIME_S)
+    assert "LIVE" in zone.ctl("get nodes").out
 
 
 def test_second_replacement_from_the_same_backup_renews_all_keys(fleet: Fleet) -> None:
@@ -194,3 +202,38 @@ def test_replaced_root_can_be_restored_and_can_rotate_the_root_key(fleet: Fleet)
 
     create_policy(zone, "zone/after", durable_at=ROOT)
     assert_log_verifies(zone)
+
+
+def test_next_leader_completes_the_replacement_of_lost_keys(fleet: Fleet) -> None:
+    root, region = fleet.root, fleet.add_controller("region", level="regional")
+    zone = fleet.add_controller("zone", region)
+    root.stop()
+    root.configure({"backup.encrypt_to": ""})
+    root.start()
+    backup_without_keys = root.back_up()
+    create_policy(root, "global/lost")
+    fleet.advance(seconds=10)
+    assert policies(zone, ROOT)
+    offsets: set[int] = set()
+
+    def fail_each_step_once(proposal: Proposal, genesis: Genesis) -> None:
+        if proposal.state.next_offset not in offsets:
+            offsets.add(proposal.state.next_offset)
+            raise JournalClosed("the lease has expired")
+        write_genesis_step(proposal, genesis)
+
+    with mock.patch.object(root_replacement, "write_genesis_step", fail_each_step_once):
+        theft.replace_root(fleet, backup_without_keys)
+
+    create_policy(zone, "zone/after", durable_at=ROOT)
+    assert len(offsets) == 3
+    assert not policies(zone, ROOT)
+
+
+def test_replacement_needs_the_root_key_of_this_federation(fleet: Fleet) -> None:
+    fleet.root.run("keygen", "--out", fleet.offline_dir / "other.pem")
+
+    with pytest.raises(AssertionError, match="is not the current root key"):
+        theft.replace_root(fleet, fleet.root.back_up(), root_key="other.pem")
+
+    assert not list(fleet.offline_dir.glob("last-*"))

@@ -26,6 +26,7 @@ from controller.sync.log_search import search_log
 from federation.events.chain import Signer
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Lane, StreamId
+from federation.events.incarnations import without_placeholder
 from federation.rules.key_proofs import KeyName, collect_endorsements
 from federation.state.data_policy import BLOBS, restricting_domain
 from federation.sync.bundles import BundleSelection, stream_positions
@@ -265,7 +266,7 @@ def _new_manifest(replica: Replica, options: ExportOptions, key_id: str) -> bund
         audience=options.peer.controller,
         audience_domain=options.peer.domain,
         counter=state.next_offset,
-        incarnation=replica.incarnation,
+        incarnation=without_placeholder(replica.incarnation),
         held=stream_positions(state, scope.is_accepted),
         key_endorsements=endorsements,
         genesis=find_later_genesis(
