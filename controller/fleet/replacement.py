@@ -60,12 +60,12 @@ def write_replacement(
         trust = read_domain_trust(proposal, domain) or DomainTrust.parse(
             CertificateAuthority(domain=domain)
         )
-        ca_record = _replace_cas(trust, ca, rotation_id, proposal.wall_ms)
+        ca_record = replace_cas(trust, ca, rotation_id, proposal.wall_ms)
         ca_record.replacement_incarnation = proposal.identity.origin.incarnation
         write(*trust_key(domain), ca_record)
 
 
-def _replace_cas(
+def replace_cas(
     trust: DomainTrust, ca: x509.Certificate, rotation_id: str, now_ms: int
 ) -> CertificateAuthority:
     """Builds a CA record that looks like a finished rotation to `ca`, which nodes and children already handle."""

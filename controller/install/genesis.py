@@ -68,7 +68,7 @@ def genesis_command(
     Use --key to create a federation, or --grant for a planned key change.
     """
     try:
-        root = _load_root_key(root_key)
+        root = load_root_key(root_key)
         if key and controller and not (grant or previous):
             genesis = create_genesis(root, Ed25519Signer.load(key), controller, domain)
         elif grant and previous and not key:
@@ -83,13 +83,14 @@ def genesis_command(
     click.echo(root.public_key.hex())
 
 
-def _load_root_key(argument: str) -> Ed25519Signer:
+def load_root_key(argument: str, passphrase: bytes | None = None) -> Ed25519Signer:
+    """Loads the root key from a file or URI, and prompts for a passphrase if needed. Raises `OSError`, `TrustError`."""
     if is_uri(data := read_key_argument(argument)):
         return Ed25519Signer(as_signing_key(open_key(data, ask_pin)))
     if not is_encrypted(data):
         return Ed25519Signer.load(Path(argument))
-    passphrase = click.prompt(f"Passphrase of {argument}", hide_input=True, err=True)
-    return Ed25519Signer(read_signing_key(data, passphrase.encode()))
+    passphrase = passphrase or ask_pin(f"Passphrase of {argument}")
+    return Ed25519Signer(read_signing_key(data, passphrase))
 
 
 def _grant_next_key(

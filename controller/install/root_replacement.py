@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import BinaryIO
@@ -18,6 +17,7 @@ from cryptography import x509
 
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.features.backup.restoring import RestoreRejected
+from controller.install.genesis import load_root_key
 from controller.pki.credentials import load_signer
 from controller.pki.domain_keys import is_seed_entry, new_seed, seed_entry_name
 from controller.pki.issuing import get_extra_server_names
@@ -41,16 +41,15 @@ from souverix.formats.bundle.root_chain import (
     read_genesis,
 )
 from souverix.internal.v1.facts_pb2 import Genesis, RootReplacement
-from souverix.pkcs11.keys import as_signing_key, open_key, read_ca_key
+from souverix.pkcs11.keys import read_ca_key
 from souverix.pkcs11.options import ask_pin
-from souverix.pkcs11.uri import is_uri
 from souverix.trust import certificates
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.ca import IssuingCa, ServerNames
 from souverix.trust.files import CA_KEY_FILE, is_ca_key_encrypted, read_ca, write_ca, write_file
 from souverix.trust.generations import next_generation
 from souverix.trust.identity import Kind
-from souverix.trust.keys import Ed25519Verifier, is_encrypted, new_tls_key, read_signing_key, to_pem
+from souverix.trust.keys import Ed25519Verifier, new_tls_key, to_pem
 from souverix.v1.backup_pb2 import Backup
 from souverix.v1.signing_key_pb2 import RootSuccession
 
@@ -58,54 +57,6 @@ from souverix.v1.signing_key_pb2 import RootSuccession
 #: outrank the first, even if the clock is wrong.
 LAST_GENESIS_FILE = "last-genesis.bin"
 LAST_CA_FILE = "last-domain-ca.pem"
-
-
-@dataclass(frozen=True)
-class OfflineRootKey:
-    """The federation's current root key, and the chain of rotations that leads to it."""
-
-    path: Path
-    signer: Ed25519Signer
-    successions: Sequence[RootSuccession]
-
-    @classmethod
-    def load(cls, path: Path, chain: Path | None, passphrase: bytes | None) -> OfflineRootKey:
-        """Loads the key, and prompts for a passphrase if needed. Raises `OSError`, `TrustError`, `InvalidRootFile`."""
-        data = path.read_bytes()
-        if is_uri(data):
-            key = as_signing_key(open_key(data, ask_pin))
-        elif is_encrypted(data):
-            key = read_signing_key(data, passphrase or ask_pin(f"Passphrase for {path}"))
-        else:
-            key = read_signing_key(data)
-        return cls(
-            path, Ed25519Signer(key), read_chain(chain.read_bytes()).successions if chain else ()
-        )
-
-    def grant(
-        self, public_key: bytes, known: Sequence[Genesis], *, revokes_former_keys: bool
-    ) -> Genesis:
-        """Signs and records a genesis after the `known` and recorded ones. Raises `OSError`, `InvalidRootFile`."""
-        record, previous = self.path.with_name(LAST_GENESIS_FILE), list(known)
-        with suppress(FileNotFoundError):
-            previous.append(read_genesis(record.read_bytes()))
-        genesis = create_later_genesis(
-            self.signer,
-            public_key,
-            previous,
-            wall_clock_ms(),
-            self.successions,
-            revokes_former_keys=revokes_former_keys,
-        )
-        with suppress(InvalidRootChain):
-            roots = RootChain(Ed25519Verifier(), self.signer.public_key, self.successions)
-            if roots.is_genesis_valid(previous[0]) and roots.is_genesis_valid(genesis):
-                write_file(record, genesis.SerializeToString(), private=False)
-                return genesis
-        raise InvalidRootFile(
-            f"{self.path} is not the current root key of this federation; if the root key was rotated, "
-            "pass the latest key and --root-chain"
-        )
 
 
 class KeyReplacement:
@@ -129,7 +80,10 @@ class KeyReplacement:
             )
         passphrase = passphrase_file.readline().rstrip(b"\r\n") if passphrase_file else None
         self._config, self._ca_dir = config, ca_dir
-        self._root_key = OfflineRootKey.load(root_key, root_chain, passphrase)
+        self._root_key_file, self._root_key = root_key, load_root_key(str(root_key), passphrase)
+        self._successions: Sequence[RootSuccession] = (
+            read_chain(root_chain.read_bytes()).successions if root_chain else ()
+        )
         self._root_ca: IssuingCa | None = None
         self._passphrase: bytes | None = None
         if config.tls is not None:
@@ -147,15 +101,17 @@ class KeyReplacement:
             known = [read_genesis(read_bounded(Path(config.trust.genesis), MAX_GENESIS_BYTES))]
             known += [earlier.genesis] if (earlier := read_replacement(store)) else []
             entries = self._collect_decryption_keys(store)
-            files = [store.tls_files, *filter(None, [config.tls and config.tls.files])]
+            files = [store.tls_files]
+            if config.tls is not None and config.tls.files is not None:
+                files.append(config.tls.files)
             old_chain = _read_first([each.certificate for each in files])
             roots = _read_first([each.roots for each in files])
-        genesis = self._root_key.grant(signer.public_key, known, revokes_former_keys=True)
+        genesis = self._grant(signer.public_key, known)
         generation = genesis.key.first_incarnation
         replacement = RootReplacement(
             genesis=genesis, commits=backup.commits, backup_time=backup.create_time
         )
-        ca = self._root_ca and self._issue_ca(self._root_ca, old_chain[1:2], roots)
+        ca = self._issue_ca(self._root_ca, old_chain[1:2], roots) if self._root_ca else None
         if ca is not None:
             replacement.ca_certificate, replacement.root_certificate = map(
                 certificates.to_der, ca.certificates
@@ -172,12 +128,35 @@ class KeyReplacement:
         )
         entries[REPLACEMENT_ENTRY] = replacement.SerializeToString().hex().encode()
         with service.as_user():
-            # From here on, an interrupted replacement cannot sign anything with the former keys.
             IncarnationFile(config.controller.data_dir).end(generation)
             if ca is not None:
                 store.write_roots(roots if ca.certificates[-1] in roots else ca.certificates[-1:])
                 self._write_identity(store, ca, old_chain[0] if old_chain else None)
             store.initialize(signer, entries)
+
+    def _grant(self, public_key: bytes, known: Sequence[Genesis]) -> Genesis:
+        """Signs and records a genesis that follows the `known` ones and the last recorded one."""
+        record, previous = self._root_key_file.with_name(LAST_GENESIS_FILE), list(known)
+        with suppress(FileNotFoundError):
+            previous.append(read_genesis(record.read_bytes()))
+        successions = max(self._successions, *(each.successions for each in previous), key=len)
+        genesis = create_later_genesis(
+            self._root_key,
+            public_key,
+            previous,
+            wall_clock_ms(),
+            successions,
+            revokes_former_keys=True,
+        )
+        with suppress(InvalidRootChain):
+            roots = RootChain(Ed25519Verifier(), self._root_key.public_key, successions)
+            if roots.is_genesis_valid(previous[0]) and roots.is_genesis_valid(genesis):
+                write_file(record, genesis.SerializeToString(), private=False)
+                return genesis
+        raise InvalidRootFile(
+            f"no keys were replaced, because {self._root_key_file} is not the current root key of this "
+            "federation; if the root key was rotated, pass the latest key and --root-chain"
+        )
 
     def _collect_decryption_keys(self, store: KeyStore) -> dict[str, bytes]:
         """Returns the entries that existing secrets and voided decisions need. Nothing new is encrypted with them."""

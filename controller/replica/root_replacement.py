@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import logging
 from contextlib import AsyncExitStack
-from copy import deepcopy
 from functools import partial
 
 from controller.config.sections import ConfigError
 from controller.errors.exceptions import JournalError
 from controller.eventlog.errors import LogError
 from controller.fleet.audit.entries import write_audit
-from controller.fleet.trust import MAX_WITHDRAWN, DomainTrust, read_domain_trust, trust_key
+from controller.fleet.replacement import replace_cas
+from controller.fleet.trust import DomainTrust, read_domain_trust, trust_key
 from controller.pki.key_store import KeyStore
 from controller.replica.journal import Journal
 from federation.errors import WrongState
@@ -22,8 +22,8 @@ from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from federation.writes.root_replacement import is_genesis_pending, write_genesis_step
 from souverix.internal.v1.facts_pb2 import CertificateAuthority, RootReplacement
-from souverix.trust.certificates import to_der
-from souverix.v1 import audit_pb2, rotation_pb2
+from souverix.trust.certificates import parse_der
+from souverix.v1 import audit_pb2
 
 _log = logging.getLogger(__name__)
 
@@ -92,26 +92,13 @@ def _build_ca_record(proposal: Proposal, replacement: RootReplacement) -> Certif
     trust = read_domain_trust(proposal, key.domain) or DomainTrust.parse(
         CertificateAuthority(domain=key.domain)
     )
-    record = deepcopy(trust.fact)
-    for certificate in trust.certificates:
-        if not trust.is_withdrawn(certificate):
-            record.withdrawn.add(
-                certificate=to_der(certificate), compromise_time=replacement.backup_time
-            )
-    del record.withdrawn[:-MAX_WITHDRAWN]
+    ca, backup_ms = parse_der(replacement.ca_certificate), replacement.backup_time.ToMilliseconds()
+    record = replace_cas(trust, ca, f"replaced-{key.key_id}", proposal.wall_ms)
+    record.rotation.compromise_time.FromMilliseconds(backup_ms)
     for withdrawal in record.withdrawn:
-        if not withdrawal.HasField("withdraw_time"):
-            withdrawal.withdraw_time.FromMilliseconds(proposal.wall_ms)
-    record.certificates[:] = [replacement.ca_certificate]
+        if withdrawal.certificate in trust.fact.certificates:
+            earlier_ms = withdrawal.compromise_time.ToMilliseconds() or backup_ms
+            withdrawal.compromise_time.FromMilliseconds(min(earlier_ms, backup_ms))
     if record.roots and replacement.root_certificate not in record.roots:
         record.roots[:] = [replacement.root_certificate]
-    record.rotation.CopyFrom(
-        rotation_pb2.RotationState(
-            id=f"replaced-{key.key_id}",
-            phase=rotation_pb2.ROTATION_PHASE_FINISHED,
-            signed=True,
-            compromise_time=replacement.backup_time,
-        )
-    )
-    record.rotation.start_time.FromMilliseconds(proposal.wall_ms)
     return record

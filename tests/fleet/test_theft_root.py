@@ -232,8 +232,29 @@ def test_next_leader_completes_the_replacement_of_lost_keys(fleet: Fleet) -> Non
 
 def test_replacement_needs_the_root_key_of_this_federation(fleet: Fleet) -> None:
     fleet.root.run("keygen", "--out", fleet.offline_dir / "other.pem")
+    record = fleet.offline_dir / "last-genesis.bin"
+    last_genesis = record.read_bytes()
 
     with pytest.raises(AssertionError, match="is not the current root key"):
         theft.replace_root(fleet, fleet.root.back_up(), root_key="other.pem")
 
-    assert not list(fleet.offline_dir.glob("last-*"))
+    assert record.read_bytes() == last_genesis
+
+
+def test_planned_key_changes_work_before_and_after_a_replacement(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    backup = root.back_up()
+    root.change_key()
+    zone_key = zone.change_key()
+    create_policy(zone, "zone/before", durable_at=ROOT)
+
+    theft.replace_root(fleet, backup)
+    root.confirm_membership()
+    zone.grant_key(zone_key)
+    root.change_key()
+    create_policy(root, "global/after")
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    create_policy(zone, "zone/after", durable_at=ROOT)
+
+    assert sorted(policies(root, "zone")) == ["after", "before"]
+    assert list(policies(zone, ROOT)) == ["after"]
