@@ -5,6 +5,7 @@ from __future__ import annotations
 from copy import deepcopy
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import pytest
@@ -13,10 +14,12 @@ from controller.errors.exceptions import JournalClosed, WriteOutcomeUnknown
 from controller.fleet.trust import read_domain_trust, trust_key
 from controller.pki.key_store import KeyStore
 from controller.replica import root_replacement
+from controller.sync.bundle import exporter
 from federation.events.aspects import RETIREMENT, STREAM_SEALED
 from federation.writes.proposal import Proposal
 from federation.writes.root_replacement import write_genesis_step
 from federation.writes.stream_revocation import build_revocation
+from souverix.internal.v1.bundle_pb2 import Manifest
 from souverix.internal.v1.facts_pb2 import Genesis
 from souverix.trust.ca import new_root
 from souverix.trust.certificates import to_der
@@ -91,7 +94,9 @@ def test_child_follows_the_replacement_although_the_thief_has_cut_it_off(fleet: 
         record, stolen_ca = deepcopy(trust.fact), trust.certificates[0]
         record.rotation.id = "forged"
         record.roots[:] = [to_der(forged_root.certificate)]
-        record.certificates[:] = [to_der(forged_root.issue_ca(stolen_ca.public_key(), ROOT, now))]
+        record.certificates[:] = [
+            to_der(forged_root.issue_ca(stolen_ca.public_key(), ROOT, now, generation=1 << 50))
+        ]
         record.withdrawn.add(certificate=to_der(roots[0]))
         proposal.write(*trust_key(ROOT), record, principal="user:thief")
 
@@ -258,3 +263,25 @@ def test_planned_key_changes_work_before_and_after_a_replacement(fleet: Fleet) -
 
     assert sorted(policies(root, "zone")) == ["after", "before"]
     assert list(policies(zone, ROOT)) == ["after"]
+
+
+def test_bundle_from_the_future_does_not_expire_those_of_the_replacement(fleet: Fleet) -> None:
+    root, site = fleet.root, fleet.add_air_gapped_controller("site")
+    backup, new_manifest = root.back_up(), vars(exporter)["_new_manifest"]
+
+    def postdate(*arguments: Any) -> Manifest:
+        manifest: Manifest = new_manifest(*arguments)
+        manifest.incarnation, manifest.counter = "f", 1 << 60
+        for time in (manifest.create_time, manifest.expire_time):
+            time.seconds += 50 * 365 * 86_400
+        return manifest
+
+    with mock.patch.object(exporter, "_new_manifest", postdate):
+        root.send_bundle(site)
+    theft.replace_root(fleet, backup)
+
+    for name in ("first", "second"):
+        create_policy(root, f"global/{name}")
+        root.send_bundle(site, "--full")
+        fleet.advance(seconds=3)
+        assert f"policies/{name}" in theft.replica_of(site).state.iter_subjects(ROOT, "policies")

@@ -202,7 +202,8 @@ class BundleImporter:
         with await open_in_thread(path, "rb") as file:
             reader = await open_bundle(file, self._state, self._replica.config.parent)
             manifest = reader.manifest
-            peer = self._check_manifest(manifest)
+            self._ledger.forget_revoked_imports(self._replica.state)
+            peer = self._check_manifest(manifest, reader.key_id)
             scope = get_link_scope(self._replica.config, self._state, peer.controller)
             self._check_roots(manifest)
             if self._dry_run is not None:
@@ -243,7 +244,7 @@ class BundleImporter:
                 result.outcome = controller_pb2.IMPORT_OUTCOME_APPLIED
                 del result.payloads[:]
                 result.payloads.extend(await self._stat_payloads(manifest))
-            await run_uninterrupted(self._acknowledge(manifest, result))
+            await run_uninterrupted(self._acknowledge(manifest, reader.key_id, result))
             await self._verify_state(reader)
         if peer.is_parent:
             completed_digests = {
@@ -299,7 +300,7 @@ class BundleImporter:
         dry_run.record_volume(reader.manifest, is_from_parent=peer.is_parent)
         return result
 
-    def _check_manifest(self, manifest: bundle_pb2.Manifest) -> BundlePeer:
+    def _check_manifest(self, manifest: bundle_pb2.Manifest, key_id: str) -> BundlePeer:
         """Checks the manifest's audience, exporter and expiry time. Returns the exporting peer."""
         controller = self._replica.config.controller
         if manifest.audience != controller.id:
@@ -318,7 +319,9 @@ class BundleImporter:
                 f"exporter {peer.controller} serves {peer.domain!r}",
             )
         expire_ms = manifest.expire_time.ToMilliseconds()
-        now_ms = self._time_lower_bound_ms(manifest)
+        # A bundle with a newly granted key may revoke the host that supplied the lower bound.
+        is_new_key = not self._state.keys.has_key(peer.controller, key_id)
+        now_ms = self._now_ms if is_new_key else self._time_lower_bound_ms(manifest)
         if expire_ms <= now_ms:
             raise ServiceError(
                 grpc.StatusCode.FAILED_PRECONDITION,
@@ -627,7 +630,7 @@ class BundleImporter:
         await self._blobs.additions.wait_until_replicated()
 
     async def _acknowledge(
-        self, manifest: bundle_pb2.Manifest, result: controller_pb2.ImportResult
+        self, manifest: bundle_pb2.Manifest, key_id: str, result: controller_pb2.ImportResult
     ) -> None:
         """Records which events the exporter and its ancestors have acknowledged."""
         state, durability = self._state, self._replica.durability
@@ -651,6 +654,7 @@ class BundleImporter:
             self._now_ms,
             self._wanted_feeds,
             self._rejected_forks.values(),
+            key_id,
         )
         if self._is_incomplete:
             await asyncio.to_thread(

@@ -133,6 +133,18 @@ class BundleLedger:
         ]
         return max(created_ms, default=0)
 
+    def forget_revoked_imports(self, state: FederationState) -> None:
+        """Forgets the versions and dates that revoked keys have claimed, so that they cannot outrank later bundles."""
+        for peer in self._load_peers().values():
+            domain = state.keys.find_domain(peer.controller) or ""
+            if peer.imported_key_id and state.keys.is_revoked(
+                peer.controller, domain, peer.imported_key_id, state.authority
+            ):
+                peer.imported_key_id = peer.imported_incarnation = ""
+                peer.imported_counter = 0
+                peer.ClearField("imported_create_time")
+                peer.ClearField("partial_import_counter")
+
     def record_export(self, manifest: bundle_pb2.Manifest) -> None:
         """Records that a bundle was exported for a peer."""
         peer = self._get_or_create_peer(manifest.audience)
@@ -202,11 +214,12 @@ class BundleLedger:
         now_ms: int,
         wanted_feeds: feeds_pb2.WantedFeeds | None = None,
         rejected_versions: Iterable[bundle_pb2.RejectedVersion] = (),
+        key_id: str = "",
     ) -> None:
         """Records the import of a peer's bundle and the stream `positions` that it acknowledges.
 
         Importing an older bundle never lowers the recorded positions. Streams listed in `rejected_versions` are reset
-        to the point at which they forked.
+        to the point at which they forked. `key_id` is the key that signed the bundle.
         """
         peer = self._get_or_create_peer(manifest.exporter)
         peer_positions = {
@@ -222,6 +235,7 @@ class BundleLedger:
             positions = {}  # This bundle predates the peer's restore.
         if version >= (peer.imported_incarnation, peer.imported_counter):
             peer.imported_incarnation, peer.imported_counter = version
+            peer.imported_key_id = key_id
             peer.imported_create_time.CopyFrom(manifest.create_time)
             peer.stored_payloads[:] = manifest.stored_payloads
             if wanted_feeds is not None:
