@@ -5,14 +5,14 @@ from __future__ import annotations
 from contextlib import suppress
 
 from souverix.cli.session import Session
-from souverix.client.errors import ApiError
+from souverix.client.errors import ClientError
 from souverix.v1 import domain_pb2
 
 
 def warn_about_child_controllers(session: Session, domain: str, data: str) -> None:
     """Warns if a domain has child controllers. `data` names what they can read, such as "secrets"."""
     request = domain_pb2.ListDomainsRequest(domain=domain)
-    with suppress(ApiError):  # The advice is not worth failing a write for.
+    with suppress(ClientError):  # The advice is not worth failing a write for.
         if any(
             child.spec.parent == domain and child.authority.record.controller
             for child in session.connection.call(request).domains

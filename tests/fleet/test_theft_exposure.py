@@ -124,6 +124,34 @@ def test_a_restore_keeps_the_exposure_of_an_air_gapped_site(fleet: Fleet) -> Non
     assert list_exposed(root) == {"unchanged"}
 
 
+def test_a_replaced_root_exposes_the_secrets_of_every_domain(
+    fleet: Fleet, zone: Controller
+) -> None:
+    root = fleet.root
+    for policy in ("global/base", "zone/local"):
+        write_secret(root, "create", policy)
+
+    theft.replace_root(fleet, root.back_up())
+    root.confirm_membership()
+
+    assert [item.domain for item in list_items(fleet)] == ["global", zone.name]
+    for policy in ("global/base", "zone/local"):
+        write_secret(root, "set", policy)
+    assert not list_items(fleet)
+
+
+def test_a_commands_secret_is_listed(fleet: Fleet, zone: Controller) -> None:
+    write_secret(zone, "create", "zone/local")
+    fleet.add_node("edge", zone)
+    ciphertext = theft.read_ciphertext(zone, "zone/local")
+    zone.ctl("command apply-config edge --config", f"app:password={ciphertext}")
+    fleet.advance(seconds=3)
+
+    theft.revoke(fleet, zone)
+
+    assert "commands/" in fleet.root.ctl("get secrets --exposed").out
+
+
 def test_a_thief_cannot_acknowledge_the_item_in_advance(fleet: Fleet, zone: Controller) -> None:
     write_secret(zone, "create", "zone/local")
     zone.ctl("delete policy zone/local --yes")
