@@ -152,6 +152,21 @@ def test_a_commands_secret_is_listed(fleet: Fleet, zone: Controller) -> None:
     assert "commands/" in fleet.root.ctl("get secrets --exposed").out
 
 
+def test_a_moved_site_exposes_its_former_domains_secrets(fleet: Fleet, zone: Controller) -> None:
+    root = fleet.root
+    fleet.add_controller("region", level="regional")
+    write_secret(zone, "create", "zone/local")
+    zone.ctl("delete policy zone/local --yes")
+    root.ctl("federation move zone --new-parent region --as moved --yes")
+    fleet.advance(seconds=10)
+    assert not list_exposed(root)
+
+    report = root.ctl("federation revoke-controller moved-control --reason stolen").err
+
+    assert "domains/moved/policies/local" in report
+    assert [item.domain for item in list_items(fleet)] == ["moved"]
+
+
 def test_a_thief_cannot_acknowledge_the_item_in_advance(fleet: Fleet, zone: Controller) -> None:
     write_secret(zone, "create", "zone/local")
     zone.ctl("delete policy zone/local --yes")
