@@ -1,7 +1,8 @@
-"""Runs the guide's procedures for a stolen zone and a stolen region, while the thief's copy keeps running."""
+"""Runs the guide's procedures for a stolen zone, region and root, while the thief's copy keeps running."""
 
 from __future__ import annotations
 
+import re
 import shlex
 import shutil
 from contextlib import chdir
@@ -20,19 +21,36 @@ def follow_guide(
 ) -> str:
     """Runs a section's commands with this fleet's hosts and time of theft. Returns their standard output."""
     contexts, output = {each.name: each for each in (stolen, *sites)}, ""
-    script = "".join(commands_on(f"security/certificates.md#{section}"))
+    script = "".join(commands_on(section)).replace("\\\n", "")
+    script = script.replace("/etc/souverix/global.toml", str(fleet.root.settings_file))
     for line in script.replace(" 6h", f" {since}").splitlines():
+        command = re.sub(
+            r"\$\(souverix-controller (.*)\)",
+            lambda call: stolen.run(*call[1].split()).out.strip(),
+            line,
+        )
         with chdir(fleet.directory):
             match [
                 str(each)
-                for word in shlex.split(line)
-                for each in sorted(Path().glob(word)) or [word]
+                for word in shlex.split(command)
+                for each in (sorted(Path().glob(word)) if "*" in word else [word])
             ]:
                 case ["souverix-controller", "join", "--host", _, *options]:
                     shutil.rmtree(stolen.directory)
                     stolen.install("join", *options)
                     stolen.start()
                     fleet.advance(seconds=RECONNECT_TIME_S)
+                case ["souverix-controller", "restore", *arguments]:
+                    shutil.rmtree(stolen.directory)
+                    stolen.run("restore", *arguments)
+                case ["souverix-controller", *arguments]:
+                    stolen.run(*arguments)
+                case ["systemctl", "enable", "--now", _]:
+                    stolen.start()
+                    fleet.advance(seconds=RECONNECT_TIME_S)
+                case ["souverixctl", "--tls", directory, *arguments]:
+                    stolen.admin = str(fleet.directory / directory)
+                    output += stolen.ctl(*arguments).out
                 case ["souverixctl", "--context", context, *arguments]:
                     output += contexts[context].ctl(*arguments).out
                 case ["souverixctl", *arguments]:
@@ -65,7 +83,7 @@ def test_stolen_zone(fleet: Fleet) -> None:
         fleet.advance(seconds=20)
         assert config_of(online) == {"owner": "thief"}
 
-        follow_guide(fleet, "recover-from-a-stolen-zone", since, zone)
+        follow_guide(fleet, "security/certificates.md#recover-from-a-stolen-zone", since, zone)
 
     offline.start()
     root.ctl("create policy global/new --config app:host=new --yes")
@@ -109,7 +127,9 @@ def test_stolen_region(fleet: Fleet) -> None:
     thief.send_bundle(site, "--full")
     create_policy(site, "site-1/genuine")
 
-    output = follow_guide(fleet, "recover-from-a-stolen-region", since, region, site)
+    output = follow_guide(
+        fleet, "security/certificates.md#recover-from-a-stolen-region", since, region, site
+    )
 
     offline.start()
     root.ctl("create policy global/new --config app:host=new --yes")
@@ -129,3 +149,57 @@ def test_stolen_region(fleet: Fleet) -> None:
         assert not list(theft.replica_of(controller).state.iter_subjects("region-1", "policies"))
         assert "compromised CA" in controller.ctl("get nodes", user=thief.admin, code=None).err
     assert_log_verifies(root)
+
+
+def test_stolen_root(fleet: Fleet) -> None:
+    root = fleet.root
+    root.ctl("set domain global --drift-correction correct")
+    zone, site = fleet.add_controller("zone"), fleet.add_air_gapped_controller("site-1")
+    root.send_bundle(site)
+    fleet.use_local_admin(zone)
+    offline_nodes = fleet.add_node("at-root"), fleet.add_node("in-zone", zone)
+    root.ctl(
+        "create policy global/db --node-tag db --secret db:password=- --yes",
+        stdin="hunter2-hunter2",
+    )
+    for node in offline_nodes:
+        node.stop()
+    root.back_up().rename(fleet.directory / "global.backup")
+    since, ca_keys = theft.mark_time(fleet), list_ca_keys(fleet, "zone", "site-1")
+    thief = theft.steal(fleet, root)
+    thief.admin = theft.issue_user(fleet, thief, "alice")
+    with theft.intercept(zone, thief):
+        create_policy(thief, "global/forged")
+        fleet.advance(seconds=15)
+        assert "policies/forged" in theft.replica_of(zone).state.iter_subjects("global", "policies")
+    zone.ctl("create role-binding zone/door --role viewer --member user:eve", user=thief.admin)
+    thief.send_bundle(site, "--full")
+    create_policy(site, "site-1/genuine")
+
+    output = follow_guide(
+        fleet, "operate/disaster-recovery.md#recover-from-a-stolen-root", since, root, site
+    )
+
+    root.ctl("create policy global/new --config app:host=new --yes")
+    create_policy(thief, "global/late")
+    with theft.intercept(zone, thief):
+        create_policy(zone, "zone/after")
+        fleet.advance(seconds=10)
+    for node in offline_nodes:
+        node.start()
+    fleet.advance(seconds=2 * RECONNECT_TIME_S)
+    root.send_bundle(site)
+
+    assert [config_of(node)["host"] for node in offline_nodes] == ["new", "new"]
+    assert list_ca_keys(fleet, "zone", "site-1") == ca_keys
+    assert [*policies(root, "zone"), *policies(root, "site-1")] == ["after", "genuine"]
+    assert "BUNDLE_KEY_REVOKED" in thief.send_bundle(site, "--full", code=2).err
+    for controller in (zone, site, root):
+        subjects = theft.replica_of(controller).state.iter_subjects("global", "policies")
+        assert sorted(subjects) == ["policies/db", "policies/new"]
+    assert_log_verifies(root)
+    assert not policies(thief, "zone")
+    for controller in (zone, site, root):
+        assert "compromised CA" in controller.ctl("get nodes", user=thief.admin, code=None).err
+    assert "door" in output
+    assert "password" in output
