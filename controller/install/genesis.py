@@ -22,6 +22,7 @@ from souverix.internal.v1.facts_pb2 import Genesis
 from souverix.pkcs11.keys import as_signing_key, open_key, read_key_argument
 from souverix.pkcs11.options import ask_pin
 from souverix.pkcs11.uri import is_uri
+from souverix.settings.commands import StrictCommand
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.durable_files import write_durably
 from souverix.trust.errors import TrustError
@@ -30,7 +31,7 @@ from souverix.trust.keys import Ed25519Verifier, is_encrypted, read_signing_key
 _PATH = click.Path(path_type=Path)
 
 
-@click.command("genesis")
+@click.command("genesis", cls=StrictCommand)
 @click.option(
     "--root-key",
     metavar="PATH",
