@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
+from federation.rules.keys import KEY_SUPERSEDED
 from federation.rules.restrictions import RangeDecision
 from souverix.internal.v1 import event_pb2, snapshot_pb2
 
@@ -64,3 +65,19 @@ class RejectedRuns(dict[StreamId, dict[bytes, snapshot_pb2.RefusedRun]]):
         run = self.get(stream, {}).get(chain_hash)
         if run is not None:
             run.discarded = True
+
+    def dismiss_revalidated(self, stream: StreamId, last_sequence: int) -> bool:
+        """Marks the runs of a retired key up to `last_sequence` as needing no action, because they are now stored.
+
+        Returns whether there were any.
+        """
+        runs = [
+            run
+            for run in self[stream].values()
+            if run.reason == KEY_SUPERSEDED
+            and run.last_sequence <= last_sequence
+            and not run.discarded
+        ]
+        for run in runs:
+            run.discarded = True
+        return bool(runs)

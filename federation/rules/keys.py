@@ -43,6 +43,8 @@ class _Retirement(NamedTuple):
     time_ms: int
     #: The last event that the key may sign, by stream digest.
     ends: dict[bytes, int]
+    #: The incarnations in which the key was retired.
+    incarnations: set[str]
 
 
 class KeyRing:
@@ -105,12 +107,15 @@ class KeyRing:
     def retire(self, record: facts_pb2.KeyRetirement) -> None:
         """Limits a key to its final positions. Further records only raise them, so their order does not matter."""
         by_domain = self._retirements.setdefault((record.controller, record.key_id), {})
-        time_ms, ends = by_domain.get(record.domain) or _Retirement(record.time_ms, {})
+        time_ms, ends, incarnations = by_domain.get(record.domain) or _Retirement(
+            record.time_ms, {}, set()
+        )
+        incarnations.add(record.incarnation)
         for digest, sequence in zip(record.stream_digests, record.last_sequences, strict=False):
             if sequence > ends.get(digest, 0):
                 ends[digest] = sequence
                 self.raised_end_count += record.domain in by_domain
-        by_domain[record.domain] = _Retirement(min(time_ms, record.time_ms), ends)
+        by_domain[record.domain] = _Retirement(min(time_ms, record.time_ms), ends, incarnations)
         self._restricted_controllers.add(record.controller)
 
     def add_revocation(self, controller: str, domain: str, incarnation: str) -> None:
@@ -174,6 +179,11 @@ class KeyRing:
     def is_retired(self, controller: str, domain: str, key_id: str) -> bool:
         """Returns whether the controller of `domain` has recorded the final positions of this key."""
         return self.get_retire_time_ms(controller, domain, key_id) is not None
+
+    def list_retiring_incarnations(self, controller: str, domain: str, key_id: str) -> list[str]:
+        """Returns the sorted incarnations in which the controller of `domain` has retired a key."""
+        retirement = self._retirements.get((controller, key_id), {}).get(domain)
+        return sorted(retirement.incarnations) if retirement else []
 
     def get_retire_time_ms(self, controller: str, domain: str, key_id: str) -> int | None:
         """Returns when the controller of `domain` retired a key, in milliseconds since the epoch, or None."""

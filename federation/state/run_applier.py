@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import NamedTuple
 
-from federation.events.aspects import AUTHORITY
+from federation.events.aspects import AUTHORITY, KEY_RETIREMENT
 from federation.events.codec import Write
 from federation.events.identifiers import Lane, StreamId
 from federation.rules.acceptance import (
@@ -17,7 +17,7 @@ from federation.rules.acceptance import (
     is_domain_pending,
 )
 from federation.rules.authority import AuthorityTable
-from federation.rules.keys import KeyRing
+from federation.rules.keys import KEY_NOT_VALID, KeyRing
 from federation.rules.streams import ReceivedRun, StreamState
 from federation.rules.validity import FINAL_REASONS, ValidityChecker
 from federation.state.applied import AppliedCommit
@@ -184,7 +184,12 @@ class RunApplier:
                     stream.lane is Lane.CONTROL or write.term > get_term(stream.domain)
                 ):
                     reason = check_event(stream, write, run.seal, self.keys, self.authority)
-                    if reason:
+                    # Certified events need no grant, which may be lost or void, so neither does their retirement.
+                    is_waived = is_certified and (write.aspect, reason) == (
+                        KEY_RETIREMENT,
+                        KEY_NOT_VALID,
+                    )
+                    if reason and not is_waived:
                         return reason
                 elif write.aspect == AUTHORITY and (
                     reason := self._check_own_record(stream, run, write)

@@ -257,6 +257,13 @@ class FederationState:
             )
         )
 
+    def can_await_grant(self, origin: Origin) -> bool:
+        """Returns whether `origin` is this controller, and sync may return a key grant that a restore has removed."""
+        has_parent = bool(self.authority.list_upstream_controllers(self.controller))
+        return origin.controller == self.controller and (
+            has_parent or self.has_lost_generation(origin)
+        )
+
     def own_streams(self) -> dict[StreamId, StreamState]:
         """Returns the streams written by this controller, except audit streams, whose events are not merged."""
         return {
@@ -423,6 +430,12 @@ class FederationState:
                 stream, run.seal.chain_hash, received_run.writes, commit.time_ms, commit.clock
             )
         self.dropped.record_applied(stream.domain, received_run.writes)
+        if (
+            stream in self.evidence
+            and self.keys.is_replaced(stream, run.seal.key_id, self.authority)
+            and self.evidence.dismiss_revalidated(stream, run.seal.sequence)
+        ):
+            applied_commit.record_authority_change(stream.domain)
         applied_commit.streams.add(stream)
         self.stream_directory.record_append(stream, offset)
         control_offsets = self.control_offsets

@@ -514,7 +514,7 @@ def _verify_positions(
             is_key_known = state.keys.has_key(writer, seal.key_id)
             if matches and is_key_known and state.keys.is_seal_valid(position.stream, seal):
                 key_ids[position] = seal.key_id
-            elif not is_key_known and state.has_lost_generation(position.stream.origin):
+            elif not is_key_known and state.can_await_grant(position.stream.origin):
                 continue  # An ancestor granted that key, and normal sync returns the grant.
             elif writer == state.controller and state.authority.get_record(position.stream.domain):
                 # This is an error only in a known domain. Elsewhere, another controller may have the same ID.

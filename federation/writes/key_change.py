@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from federation.errors import InvalidField
 from federation.events.aspects import KEY_RETIREMENT
-from federation.events.identifiers import Identity, StreamId
+from federation.events.identifiers import Identity, Origin, StreamId
 from federation.events.incarnations import FIRST_INCARNATION, get_generation
 from federation.rules.keys import compute_stream_digest
 from federation.rules.root_succession import genesis_hash
@@ -39,8 +39,11 @@ def find_key_to_retire(
     replaced = keys.find_replaced_keys(controller, domain, key_id)
     if not replaced:
         return ""
-    for old_key_id in () if may_lack_events else sorted(replaced):
-        if not keys.is_retired(controller, domain, old_key_id):
+    for old_key_id in sorted(replaced):
+        incarnations = keys.list_retiring_incarnations(controller, domain, old_key_id)
+        if not incarnations and not may_lack_events:
+            return old_key_id
+        if incarnations and old_key_id in _find_blocking_keys(state, identity, incarnations[-1]):
             return old_key_id
     for stream in state.stream_directory.list_written_by(controller):
         if overrun_keys := replaced & _find_overrun_keys(state, stream):
@@ -50,8 +53,7 @@ def find_key_to_retire(
 
 def needs_new_incarnation(state: FederationState, identity: Identity) -> bool:
     """Returns whether peers reject the stream that would carry a retirement, because a retired key has extended it."""
-    stream = get_own_stream(identity.domain, identity.origin, KEY_RETIREMENT)
-    return stream in state.streams and bool(_find_overrun_keys(state, stream))
+    return bool(_find_blocking_keys(state, identity, identity.incarnation))
 
 
 def write_key_retirement(proposal: Proposal, old_key_id: str) -> None:
@@ -73,6 +75,7 @@ def write_key_retirement(proposal: Proposal, old_key_id: str) -> None:
         stream_digests=[digest for digest, _ in ends],
         last_sequences=[last_sequence for _, last_sequence in ends],
         time_ms=proposal.wall_ms,
+        incarnation=proposal.identity.incarnation,
     )
     subject, principal = f"controllers/{controller}", f"controller:{controller}"
     proposal.write(domain, subject, KEY_RETIREMENT, retirement, principal=principal)
@@ -105,4 +108,23 @@ def _find_overrun_keys(state: FederationState, stream: StreamId) -> set[str]:
         key_id
         for key_id, sequence in state.streams[stream].find_key_ends().items()
         if state.keys.is_retired_before(stream, stream.domain, sequence, key_id, state.authority)
+    }
+
+
+def _find_blocking_keys(state: FederationState, identity: Identity, incarnation: str) -> set[str]:
+    """Returns the keys that have signed in an incarnation's control stream, although an earlier one retired them.
+
+    Peers stop reading the stream at such an event, so they never see a retirement that follows it.
+    """
+    controller, domain = identity.controller, identity.domain
+    stream_state = state.streams.get(
+        get_own_stream(domain, Origin(controller, incarnation), KEY_RETIREMENT)
+    )
+    return {
+        key_id
+        for key_id in (stream_state.find_key_ends() if stream_state else ())
+        if any(
+            each < incarnation
+            for each in state.keys.list_retiring_incarnations(controller, domain, key_id)
+        )
     }

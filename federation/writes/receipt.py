@@ -118,7 +118,7 @@ def check_received_run(
     keys = state.keys
     if (
         is_own_stream
-        and state.has_lost_generation(stream.origin)
+        and state.can_await_grant(stream.origin)
         and not keys.has_key(writer.controller, run.seal.key_id)
     ):
         return RunDecision(Receipt.KEY_AWAITED, run)
@@ -150,7 +150,14 @@ def check_received_run(
     if verification.writes is None:
         return RunDecision(Receipt.QUARANTINED, run, "UNDECODABLE")
     rejection_reason = _permanent_rejection_reason(stream, run, state)
-    if rejection_reason:
+    # After a restore, this controller may have retired a key too early. It raises the final positions for events that
+    # its parent returns, because the parent could grant itself a key anyway.
+    is_returned = (
+        rejection_reason == KEY_SUPERSEDED
+        and is_own_stream
+        and peer in state.authority.list_upstream_controllers(state.controller)
+    )
+    if rejection_reason and not is_returned:
         return RunDecision(Receipt.QUARANTINED, run, rejection_reason)
     if _is_closed(peer, stream, head, state):
         return RunDecision(Receipt.QUARANTINED, run, STREAM_SEALED)

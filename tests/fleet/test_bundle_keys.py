@@ -143,3 +143,23 @@ def test_revoked_parent_proves_that_it_was_granted_a_new_key(fleet: Fleet) -> No
 
     assert_syncs(region, island)
     assert "is revoked" in island.ctl("bundle import", *old_bundle, code=None).err
+
+
+def test_a_zone_that_is_restored_with_its_old_key_loses_no_write(
+    fleet: Fleet, island: Controller
+) -> None:
+    island.ctl("federation change-key")
+    backup = island.back_up()
+    change_key(island)
+    island.send_bundle(fleet.root)
+    island.restore(backup)
+    for number in range(3):
+        create_policy(island, f"island/restored-{number}")
+    assert "has been changed" in island.send_bundle(fleet.root, code=None).err
+
+    for exporter, importer in ((fleet.root, island), (island, fleet.root)):
+        exporter.send_bundle(importer, "--full", code=None)
+        fleet.advance(seconds=RECONNECT_TIME_S)
+        exporter.send_bundle(importer, "--full")
+
+    assert len(policies(fleet.root, "island")) == 3

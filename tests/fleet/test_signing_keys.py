@@ -74,6 +74,7 @@ def test_a_zone_loses_no_write_when_a_backup_from_before_the_change_is_restored(
     create_policy(zone, "zone/last", durable_at="global")
     for controller in (root, zone):
         assert policies(controller, "zone").keys() == {"old-key", "new-key", "restored", "last"}
+    assert not root.attention("STREAM_QUARANTINED")
 
 
 def test_a_compromised_zone_is_revoked_and_continues_with_a_new_key(fleet: Fleet) -> None:
@@ -107,3 +108,21 @@ def test_a_compromised_zone_is_revoked_and_continues_with_a_new_key(fleet: Fleet
     assert is_valid_generation(incarnation(zone))
     assert audit_entries(root, "RevokeController")
     assert audit_entries(root, "controller.replaced")
+
+
+def test_a_zone_returns_the_grant_that_its_region_and_the_root_have_lost(fleet: Fleet) -> None:
+    root, region = fleet.root, fleet.add_controller("region", level="regional")
+    zone = fleet.add_controller("zone", region)
+    region.ctl("federation change-key")
+    root_backup, region_backup = root.back_up(), region.back_up()
+    region.change_key()
+    create_policy(region, "region/lost")
+    fleet.advance(seconds=3)
+
+    region.stop()
+    root.restore(root_backup)
+    region.restore(region_backup)
+    fleet.advance(seconds=4 * RECONNECT_TIME_S)
+
+    for controller in (root, region, zone):
+        assert policies(controller, "region").keys() == {"lost"}

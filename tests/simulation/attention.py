@@ -23,7 +23,7 @@ from controller.features.attention.probes.moves import (
 )
 from controller.features.attention.probes.streams import check_streams
 from controller.features.attention.state_check import CheckContext, DomainCheck
-from controller.features.peers.unapplied_batches import find_unapplied_batches
+from controller.features.peers.unapplied_batches import OVERRIDABLE_REASONS, find_unapplied_batches
 from controller.fleet import recovery
 from controller.fleet.attention.rules import AttentionLimits
 from controller.fleet.attention.signals import (
@@ -45,7 +45,11 @@ from federation.writes.domains import retire_domain
 from federation.writes.moves import MoveTrigger, advance, close_writers, coordinated_moves
 from federation.writes.proposal import Proposal
 from federation.writes.signing_blocked import is_in_lost_generation
-from federation.writes.stream_revocation import build_key_grant, decide_revocation
+from federation.writes.stream_revocation import (
+    build_key_grant,
+    build_planned_grant,
+    decide_revocation,
+)
 from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, controller_pb2
@@ -253,14 +257,14 @@ def _list_next_steps(check: DomainCheck, at: Controller, domain: str) -> list[st
 
 
 def _accept_batches(at: Controller, domain: str) -> Iterator[Action]:
-    """Accepts the events whose key grant was lost or voided."""
+    """Accepts the events whose key grant was lost or voided, or that a key retirement has missed."""
     for batch in find_unapplied_batches(leader_of(at).state):
         stream = batch.stream
         progress = leader_of(at).state.streams.get(stream_from_message(stream))
         if (
             stream.domain != domain
             or progress is None
-            or progress.waiting_reason not in ("KEY_UNKNOWN", "KEY_NOT_VALID")
+            or progress.waiting_reason not in OVERRIDABLE_REASONS
         ):
             continue
         if batch.chain_hash not in (run.seal.chain_hash.hex() for run in progress.waiting):
@@ -317,6 +321,8 @@ def grant_key(
         proposal.wall_ms,
         is_replacement=is_replacement,
     )
+    if not is_replacement and child.find_granted_key(proposal.state):
+        grant = build_planned_grant(proposal, child.name, child.domain, public_key)
     proposal.write(child.domain, f"controllers/{child.name}", KEY_GRANT, grant, principal=PRINCIPAL)
     return grant
 

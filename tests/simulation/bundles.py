@@ -180,8 +180,10 @@ def export_bundle(
         runs += selection.runs()
     key_id = sender.signer_for(state).key_id
     if sender.parent == receiver.number and receiver.leader is not None:
-        # Whoever has a new key granted also configures it as `trust.signing_key`.
-        key_id = sender.find_granted_key(receiver.leader.state) or key_id
+        # A replacement has its new key from the start. In a planned change, the old key signs until the grant arrives.
+        upstream = receiver.leader.state
+        if upstream.keys.is_revoked(sender.name, sender.domain, key_id, upstream.authority):
+            key_id = sender.find_granted_key(upstream) or key_id
     return Bundle(sender, key_id, manifest, runs)
 
 
@@ -234,6 +236,8 @@ def _import(at: Replica, bundle: Bundle) -> Generator[list[Decide], list[Any], s
         sender.name, sender.domain, key_id, state.authority
     ):
         return "its key is revoked"
+    if state.keys.is_retired(sender.name, sender.domain, key_id):
+        return "its key has been changed"
     forks, checker = BundleForkDetector(scope, at.identity.incarnation), BundleChecker(scope)
     at.search(forks.start(manifest.held, ledger.rejected_versions(sender.name)))
     if forks.lost_incarnation:

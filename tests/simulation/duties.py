@@ -8,6 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from controller.fleet.assignment.membership import repeat_lost_arrival
+from controller.fleet.recovery import may_lack_own_events
 from federation.events.aspects import CONFLICT
 from federation.events.identifiers import Aspect
 from federation.state.applied import AppliedCommit
@@ -15,6 +16,11 @@ from federation.state.conflicts import build_conflict_record
 from federation.sync.name_claims import find_pending_withdrawals, write_withdrawals
 from federation.writes import pruned_values
 from federation.writes.domains import DomainDeclaration, declare_domain
+from federation.writes.key_change import (
+    find_key_to_retire,
+    needs_new_incarnation,
+    write_key_retirement,
+)
 from federation.writes.lost_changes import find_pending_lost_changes, write_deletion_conflicts
 from federation.writes.node_chains import find_pending_collisions, record_collisions
 from federation.writes.pending_records import (
@@ -27,6 +33,7 @@ from federation.writes.pending_records import (
 from federation.writes.placement import find_lost_arrival, find_partial_moves, finish_partial_moves
 from federation.writes.proposal import Proposal
 from federation.writes.repair import reappend_masked
+from federation.writes.signing_blocked import blocked_reason
 from federation.writes.transfers import (
     authority_key,
     find_pending_completions,
@@ -77,7 +84,35 @@ def perform(replica: Replica, applied: AppliedCommit | None) -> None:
         replica.submit(partial(finish_partial_moves, subject="nodes/twin"), _ignore)
     elif find_lost_arrival(state, "nodes/twin"):
         replica.submit(partial(repeat_lost_arrival, subject="nodes/twin"), _ignore)
+    if _find_key_to_retire(replica):
+        replica.later(0, _retire_key, replica)
     replica.controller.fleet.reconcile(replica, applied)
+
+
+def _find_key_to_retire(replica: Replica) -> str:
+    if len(replica.controller.signers) == 1:
+        return ""
+    state, identity = replica.state, replica.identity
+    key_id = replica.controller.signer_for(state).key_id
+    if blocked_reason(state, identity.origin, identity.domain, key_id):
+        return ""
+    return find_key_to_retire(
+        state, identity, key_id, may_lack_events=may_lack_own_events(state, identity)
+    )
+
+
+def _retire_key(replica: Replica) -> None:
+    def write(proposal: Proposal) -> None:
+        if key_id := _find_key_to_retire(replica):
+            replica.world.trace(f"{replica.name} retires key {key_id}")
+            write_key_retirement(proposal, key_id)
+
+    if not (replica.is_leader and _find_key_to_retire(replica)):
+        return
+    if needs_new_incarnation(replica.state, replica.identity):
+        replica.forgot(replica.identity.incarnation)
+    else:
+        replica.submit(write, _ignore)
 
 
 def look_at_clocks(replica: Replica) -> None:

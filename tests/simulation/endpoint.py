@@ -309,6 +309,11 @@ class Endpoint:
             stream, state.authority.is_within
         ):
             return True
+        if (
+            stream.origin.controller in self.replica.controller.fleet.history.forgetful
+            and state.keys.is_replaced(stream, run.seal.key_id, state.authority)
+        ):
+            return True  # A second retirement must cover the run, or the fleet does not converge.
         return not state.keys.has_key(stream.origin.controller, run.seal.key_id)
 
     def _examine(self, run: event_pb2.Run) -> RunVerification:

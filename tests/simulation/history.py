@@ -215,6 +215,8 @@ class History:
         elif write.aspect == "retirement":
             if not write.body().successor and write.body().reason != REPAIR:
                 self.faults.add("retirement")
+        elif write.aspect == "key_retirement":
+            self.faults.add("key-change")
         elif write.aspect == "domain_move":
             self.faults.add("move")
         elif write.aspect == "name_collision":

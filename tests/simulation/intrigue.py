@@ -1,9 +1,9 @@
-"""Revoked controllers and forged runs."""
+"""Key changes, revoked controllers and forged runs."""
 
 from __future__ import annotations
 
-from controller.fleet.recovery import is_recovering
-from federation.events.aspects import STREAM_SEALED
+from controller.fleet.recovery import is_recovering, require_not_recovering
+from federation.events.aspects import KEY_GRANT, STREAM_SEALED
 from federation.events.chain import extend_chain, seal
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Lane, Origin, StreamId
@@ -11,6 +11,7 @@ from federation.state.state import FederationState
 from federation.sync.arrivals import find_positions_before
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import (
+    build_planned_grant,
     build_revocation,
     decide_revocation,
     require_downstream_domain,
@@ -76,6 +77,29 @@ class Intrigue:
 
         replica.submit(revoke, done)
 
+    def change_key(self) -> None:
+        """Grants the next key to any controller but the root, which then completes the planned change."""
+        fleet, world = self._fleet, self._world
+        child = world.chance.choice(fleet.controllers[1:])
+        masters = [
+            each.leader
+            for each in fleet.controllers
+            if each.leader
+            and each.leader.state.authority.is_master_of_record(each.name, child.parent_domain)
+        ]
+        if not masters:
+            return
+
+        def grant(proposal: Proposal) -> None:
+            state, name = proposal.state, child.name
+            require_not_recovering(state, proposal.identity, "grant a signing key")
+            domain = require_downstream_domain(state, proposal.identity.domain, name)
+            record = build_planned_grant(proposal, name, domain, child.next_signer().public_key)
+            proposal.write(domain, f"controllers/{name}", KEY_GRANT, record, principal=PRINCIPAL)
+            world.trace(f"{state.controller} grants {name} its next key")
+
+        world.chance.choice(masters).submit(grant, lambda *_: None)
+
     def forge(self) -> None:
         """An intruder sends a forged run from a controller to its parent."""
         fleet, world = self._fleet, self._world
@@ -112,8 +136,11 @@ class Intrigue:
         if stream is None:
             return None
         at = state.received(stream)
-        if signer is child.signers[0] and not state.validity.restrictions.revoked_incarnation(
-            child.name
+        if signer is child.signers[0] and not (
+            state.validity.restrictions.revoked_incarnation(child.name)
+            or state.keys.is_retired_before(
+                stream, stream.domain, at + 1, signer.key_id, state.authority
+            )
         ):
             return None  # It is valid.
         self._fleet.history.forged.add(stream)

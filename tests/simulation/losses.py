@@ -83,8 +83,8 @@ def _require_reports(
     """Returns the writes in `commits` that are not `accounted` for, all of which must be reported."""
     reported = set()
     for stream, write in iter_writes(commits):
-        if stream.lane is Lane.AUDIT or write.aspect == "dropped_events":
-            continue  # I12 covers audit entries. A lost report is written again.
+        if stream.lane is Lane.AUDIT or write.aspect in ("dropped_events", "key_retirement"):
+            continue  # I12 covers audit entries. A lost report or key retirement is written again.
         if (name := identify(stream.domain, write)) in accounted:
             continue
         if not is_reported(reports, stream.domain, write):

@@ -431,6 +431,11 @@ class Replica:
                 forked == stream for forked, _ in self.controller.fleet.history.rewritten
             ):
                 continue  # The stream has really forked, and its revocation names the other version.
+            history = self.controller.fleet.history
+            if reason == "KEY_SUPERSEDED" and (
+                stream in history.forged or stream.origin.controller in history.forgetful
+            ):
+                continue  # An intruder or a restored controller has used a retired key.
             if reason not in EXPECTED and stream.domain not in SHARED_IDS:
                 forged = stream in self.controller.fleet.history.forged
                 raise InvariantViolated(

@@ -10,7 +10,7 @@ from controller.pki.key_sharing import POLL_INTERVAL_S
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from federation.events.aspects import GENESIS, KEY_GRANT, KEY_RETIREMENT, LOG_ROLLED_BACK
-from federation.events.incarnations import FIRST_INCARNATION, get_generation
+from federation.events.incarnations import FIRST_INCARNATION, get_generation, is_restored
 from federation.rules.keys import KEY_UNKNOWN
 from federation.state.applied import AppliedCommit
 from federation.writes.key_change import (
@@ -55,6 +55,12 @@ class KeyChangeReconciler(Reconciler[str]):
         changed = applied.select_keys(GENESIS, KEY_GRANT, KEY_RETIREMENT, LOG_ROLLED_BACK)
         if any(key.domain == self.replica.config.controller.domain for key in changed):
             self.enqueue_initial()
+        elif is_restored(incarnation := self.replica.incarnation) and any(
+            stream.origin.controller == self.controller_id
+            and stream.origin.incarnation < incarnation
+            for stream in applied.streams
+        ):
+            self.queue.add(_RETIREMENT)  # A peer has returned lost events.
 
     async def reconcile(self, key: str) -> ReconcileResult:
         """Removes a replaced key from the shared keys, or records its final positions."""

@@ -15,6 +15,7 @@ from federation.events.codec import stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.rules.keys import KEY_SUPERSEDED
 from federation.sync.fork_search import PeerPosition, compare
+from federation.writes.key_change import needs_new_incarnation
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2, facts_pb2, sync_pb2
@@ -306,3 +307,78 @@ def test_a_child_cannot_replace_its_parents_stream_with_a_replaced_key(
         {},
         {stream: common},
     )
+
+
+def test_only_the_parent_can_return_events_that_a_retirement_has_missed(
+    root: MemoryController, region: MemoryController
+) -> None:
+    zone = controller_below(region, "zone-control", "zone")
+    backup = len(region.commits)
+    region.write_policy("region-a", "lost")
+    lost = own_runs(region)[-1]
+    root.receive_from(region)
+    region.set_back(backup)
+    region.go_on_after("1")
+    region.change_key(root)
+
+    assert region.submit(lambda p: p.receive(zone.name, lost)) is Receipt.QUARANTINED
+    region.receive(root.name, lost)
+    region.retire_keys()
+    root.receive_from(region)
+
+    assert version(root) == version(region) == "lost"
+
+
+def test_an_operator_can_accept_a_retirement_whose_grant_is_lost(
+    root: MemoryController, region: MemoryController
+) -> None:
+    backup = len(root.commits)
+    region.change_key(root)
+    region.write_policy("region-a", "v1")
+    root.set_back(backup)
+    root.receive_from(region)
+    assert version(root) == ""
+
+    last = own_runs(region)[-1]
+    decision = facts_pb2.UnappliedBatchDecision(
+        controller=region.name,
+        domain="region-a",
+        incarnation="1",
+        lane=last.stream.lane,
+        first_sequence=1,
+        last_sequence=last.seal.sequence,
+        chain_hash=last.seal.chain_hash,
+        decision="BATCH_DECISION_ACCEPT",
+    )
+    root.submit(
+        lambda p: p.write("region-a", "runs/1", aspects.RUN_DECISION, decision, principal="x")
+    )
+
+    assert version(root) == "v1"
+
+
+def test_a_retirement_that_peers_cannot_reach_is_repeated_in_a_new_incarnation(
+    root: MemoryController, region: MemoryController
+) -> None:
+    backup, old_key = len(region.commits), region.signer
+    region.change_key(root)
+    root.receive_from(region)
+    [first_retirement] = own_runs(region)
+    region.set_back(backup)
+    region.signer = old_key
+    region.go_on_after("1")
+    region.write_policy("region-a", "restored")
+    restored = own_runs(region)[-1]
+    region.change_key(root)
+    assert not needs_new_incarnation(region.state, region.identity)
+    assert receipt(root, restored) is Receipt.QUARANTINED
+
+    region.receive(root.name, first_retirement)
+    assert needs_new_incarnation(region.state, region.identity)
+    region.go_on_after(region.identity.incarnation)
+    region.retire_keys()
+    for run in own_runs(region):
+        if run.stream.incarnation == region.identity.incarnation:
+            root.receive(region.name, run)
+
+    assert receipt(root, restored) is Receipt.ACCEPTED

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import ProbeContext, probe, quantize_extent
 from controller.fleet.attention.rules import AttentionLimits, Severity
-from federation.rules.keys import KEY_NOT_VALID, KEY_UNKNOWN
+from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, KEY_UNKNOWN
 from federation.rules.restrictions import STREAM_SEALED
 from federation.state.name_collisions import is_blocked_by_collision
 from federation.state.state import FederationState
@@ -75,6 +75,8 @@ def check_streams(
             reason = (
                 progress.quarantine_reason or "batches were rejected and are retained as evidence"
             )
+            if reason == KEY_SUPERSEDED:
+                reason += "; if a restore lost the batches before a key change, confirm who wrote them and accept them"
             yield Condition(
                 STREAM_QUARANTINED,
                 domain,
