@@ -122,3 +122,22 @@ def test_a_site_moves_copies_of_void_writes_are_reported_until_they_are_removed(
     root.ctl("delete role-binding moved/door")
     fleet.advance(seconds=5)
     assert not root.attention("VOID_WRITES_COPIED")
+
+
+def test_a_zone_leaves_its_stolen_parent_when_a_bundle_brings_the_revocation(fleet: Fleet) -> None:
+    region = fleet.add_controller("region", level="regional")
+    zone = fleet.add_controller("zone", region)
+    thief = theft.steal(fleet, region)
+    with theft.intercept(zone, thief):
+        theft.revoke(fleet, region)
+        theft.rebuild(fleet, region)
+        create_policy(zone, "zone/exposed", durable_at="region")
+
+        region.send_bundle(zone, "--full")
+        fleet.advance(seconds=3)
+        create_policy(zone, "zone/confidential")
+        fleet.advance(seconds=RECONNECT_TIME_S)
+
+    assert set(theft.replica_of(thief).state.iter_subjects("zone", "policies")) == {
+        "policies/exposed"
+    }
