@@ -11,13 +11,15 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from controller.features.attention import feed as feed_module
+from controller.features.attention.checks import policies
 from controller.features.attention.checks.connectivity import NODE_AUTONOMOUS
 from controller.features.attention.checks.drift import NODE_DRIFT
 from controller.features.attention.checks.health import NODE_UNHEALTHY
+from controller.features.attention.conditions import AttentionKind
 from controller.features.attention.feed import AttentionFeed
 from controller.features.attention.queue import AttentionQueue, QueueItem
 from controller.features.attention.sources import SourceEvaluator
@@ -85,7 +87,9 @@ class Fed(Follower):
                 break
         assert feed.is_complete
         assert not self.errors
-        return {item for item in feed.queue.items() if item.nodes}
+        # The items of policies also count nodes, but do not come from node checks.
+        policy_kinds = {kind for kind in vars(policies).values() if isinstance(kind, AttentionKind)}
+        return {item for item in feed.queue.items() if item.nodes and item.kind not in policy_kinds}
 
     def plain_items(self) -> set[QueueItem]:
         self._sources.start_slice(self.controller.now_ms)
@@ -142,6 +146,7 @@ def test_items_match_per_node_checks_after_every_commit(seed: int) -> None:
 
 @examples(percent=14)
 @given(seed=st.integers(0, 100_000))
+@example(seed=99072)  # Two policies have obsolete overrides.
 def test_lagging_and_late_starting_feeds_converge(seed: int) -> None:
     async def compare() -> None:
         fleet = ReportingFleet(seed, nodes=6)
