@@ -7,6 +7,7 @@ rollbacks, so the record counts repeats and the controller backs off exponential
 from __future__ import annotations
 
 import shlex
+from collections.abc import Iterator
 from copy import deepcopy
 
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -15,7 +16,7 @@ from controller.fleet.state_view import StateView, committed_state, get_authorit
 from federation.events.aspects import LOG_ROLLED_BACK
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Identity, Key, Lane
-from federation.events.incarnations import is_restored, is_valid_incarnation
+from federation.events.incarnations import get_generation_end, is_restored, is_valid_incarnation
 from federation.state.dropped_events import MAX_TRACKED_EVENTS
 from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
@@ -46,20 +47,35 @@ def get_latest_record(state_view: StateView, domain: str) -> facts_pb2.LogRolled
     restored host's clock may be wrong. The result carries the highest key epoch of all records.
     """
     authority = get_authority_table(state_view).records.get(domain)
-    writes = (
-        state_view.siblings(rollback_record_key(domain, authority.controller)) if authority else ()
-    )
-    # A parent copies the incarnation into its own records, so it must not accept an arbitrary string.
-    records = [
-        record
-        for record in (write.body() for write in writes)
-        if not record.incarnation or is_valid_incarnation(record.incarnation)
-    ]
+    records = list(_iter_records(state_view, domain, authority.controller)) if authority else []
     if not records:
         return None
     newest_record = deepcopy(max(records, key=lambda record: record.incarnation))
     newest_record.key_epoch = max(record.key_epoch for record in records)
     return newest_record
+
+
+def _iter_records(
+    state_view: StateView, domain: str, controller: str
+) -> Iterator[facts_pb2.LogRolledBack]:
+    """Yields a controller's restore records, without the claims that could affect its replacement.
+
+    A record for a later incarnation would keep that incarnation out of recovery mode.
+    """
+    for write in state_view.siblings(rollback_record_key(domain, controller)):
+        record, (writer, incarnation) = write.body(), write.origin
+        # A parent copies the incarnation into its own records, so it must not accept an arbitrary string.
+        is_well_formed = not record.incarnation or is_valid_incarnation(record.incarnation)
+        if (
+            is_well_formed
+            and writer == controller
+            and record.incarnation <= get_generation_end(incarnation)
+        ):
+            restrictions = committed_state(state_view).validity.restrictions
+            if incarnation <= restrictions.revoked_incarnation(controller):
+                record.key_epoch = min(record.key_epoch, _LAST_SECOND * 1000)
+                record.repeats = 0
+            yield record
 
 
 def restored_incarnation(state_view: StateView, domain: str) -> str:
@@ -76,9 +92,9 @@ def has_unrecorded_restore(state_view: StateView, identity: Identity) -> bool:
     restore_incarnation = _last_restore(state, identity)
     if not restore_incarnation:
         return False
-    writes = state_view.siblings(rollback_record_key(identity.domain, identity.controller))
+    records = _iter_records(state_view, identity.domain, identity.controller)
     is_in_tree = state.authority.get_path(identity.domain) is not None
-    return is_in_tree and all(write.body().incarnation < restore_incarnation for write in writes)
+    return is_in_tree and all(record.incarnation < restore_incarnation for record in records)
 
 
 def _last_restore(state: FederationState, identity: Identity) -> str:
@@ -131,7 +147,7 @@ def pause_s(state: FederationState, key: Key[facts_pb2.LogRolledBack]) -> float:
     excess_repeats = (
         previous_write.body().repeats - MAX_REPEATS_PER_RESTORE if previous_write is not None else 0
     )
-    return min(MAX_PAUSE_S, 2.0**excess_repeats) if excess_repeats > 0 else 0.0
+    return min(MAX_PAUSE_S, 2.0 ** min(excess_repeats, MAX_PAUSE_S)) if excess_repeats > 0 else 0.0
 
 
 def format_dropped_event(event: facts_pb2.DroppedEvent) -> str:

@@ -155,6 +155,7 @@ def has_due_records(state: FederationState, identity: Identity) -> bool:
         log_rollback.has_unrecorded_restore(state, identity)
         or must_resume(state, identity.domain)
         or any(deferred_revocations.iter_due_extensions(state))
+        or any(deferred_revocations.iter_due_regrants(state, identity))
         or _has_caught_up(state, identity.domain)
         or any(_children_awaiting_target(state, identity))
         or any(_iter_due_cuts(state, identity))
@@ -176,8 +177,10 @@ def write_due_records(proposal: Proposal) -> None:
         record.ClearField("end_time")
         message = "a peer returned evidence of a lost retirement or revocation"
         _write_record(proposal, record, "recovery.resumed", message)
+    elif grant := next(deferred_revocations.iter_due_regrants(state, identity), None):
+        deferred_revocations.write_regrant(proposal, grant)
     elif revocation := next(deferred_revocations.iter_due_extensions(state), None):
-        deferred_revocations.write_follow_up(proposal, revocation)
+        deferred_revocations.write_extension(proposal, revocation)
     elif _has_caught_up(state, identity.domain):
         record = _build_completed_record(proposal, replace_key=False)
         _write_record(proposal, record, "recovery.ended", "caught up with the parent")

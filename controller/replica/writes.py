@@ -29,7 +29,9 @@ from federation.errors import (
     InvalidField,
     InvalidWrite,
     RequestIdReused,
+    WritePreempted,
 )
+from federation.events.aspects import STREAM_SEALED
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, B, Key, StreamId
 from federation.events.merge import compute_conflict_id
@@ -38,7 +40,7 @@ from federation.rules.authority import WriteDecision, WriteRoute
 from federation.state.requests import request_digest
 from federation.state.state import FederationState
 from federation.writes.forwarded_requests import ForwardedRequests
-from federation.writes.proposal import Proposal
+from federation.writes.proposal import Proposal, is_preempted
 from souverix.telemetry.port import NOOP_TELEMETRY, Telemetry
 from souverix.v1 import receipt_pb2
 
@@ -326,6 +328,7 @@ class Writer:
         )
         call.decide(context)
         drafts = proposal.drafts_since(savepoint)
+        _require_effective(self._state, drafts)
         closed_conflicts = tuple(
             _build_closed_conflict(stream.domain, write)
             for stream, write in drafts
@@ -444,6 +447,25 @@ class Writer:
         """Returns this controller's domain, then its ancestors up to the root."""
         path = self._state.authority.get_path(self._own_domain)
         return list(reversed(path)) if path else [self._own_domain]
+
+
+def _require_effective(state: FederationState, drafts: list[tuple[StreamId, Write]]) -> None:
+    """Raises `WritePreempted` if the merge would ignore one of a request's writes.
+
+    A controller's revocation is exempt, because it takes effect even if it is superseded.
+    """
+    for stream, write in drafts:
+        key = Key(stream.domain, write.subject, write.aspect)
+        if is_preempted(state, key, write.origin) and all(
+            other.aspect != STREAM_SEALED for _, other in drafts
+        ):
+            writers = ", ".join(sorted({each.origin.controller for each in state.siblings(key)}))
+            raise WritePreempted(
+                f"cannot write {key.subject} in domain {key.domain}: its current value, from {writers}, "
+                f"claims to supersede future writes of {state.controller}; find the controller that "
+                "forged this claim in the event log, and revoke it with --void-since",
+                domain=key.domain,
+            )
 
 
 def _build_closed_conflict(domain: str, write: Write) -> receipt_pb2.ClosedConflict:

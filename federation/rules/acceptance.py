@@ -54,6 +54,15 @@ BATCH_DECISION_ASPECTS = frozenset(
 #: removed the term permanently. They rank lowest until it arrives (`AuthorityTable.rank_term`).
 TERM_BOUND_ASPECTS = frozenset({AUTHORITY, KEY_GRANT})
 
+#: The event cites an upstream event that has not arrived (see `federation.state.citations`).
+CONTEXT_UNKNOWN = "CONTEXT_UNKNOWN"
+
+#: The record raises a term or key generation so far that the numbers could run out.
+COUNTER_TOO_HIGH = "COUNTER_TOO_HIGH"
+
+#: Maximum increase of a term by one record. A transfer adds 1, but a restore can lose transfers.
+MAX_TERM_STEP = 1 << 20
+
 #: Reasons that leave a run pending. Any other reason quarantines it.
 PENDING_REASONS = frozenset(
     {
@@ -63,6 +72,7 @@ PENDING_REASONS = frozenset(
         "TERM_UNKNOWN",
         KEY_NOT_VALID,
         "DECISION_AHEAD",
+        CONTEXT_UNKNOWN,
     }
 )
 
@@ -253,7 +263,19 @@ def check_granting_write(
             body.positions_only or not is_valid_incarnation(body.incarnation)
         ):
             return "DECISION_INVALID"
-    return ""
+    return COUNTER_TOO_HIGH if _is_fast_forward(write, keys, table) else ""
+
+
+def _is_fast_forward(write: Write, keys: KeyRing, table: AuthorityTable) -> bool:
+    """Returns whether a record skips more terms or key generations than a restore could have lost."""
+    body = write.body()
+    if write.aspect == AUTHORITY:
+        return bool(body.term > table.highest_terms.get(body.domain, 0) + MAX_TERM_STEP)
+    if write.aspect == KEY_GRANT and is_valid_incarnation(body.first_incarnation):
+        return not keys.is_generation_plausible(body.controller, body.first_incarnation)
+    if write.aspect == STREAM_SEALED:
+        return not keys.is_generation_plausible(body.controller, body.incarnation)
+    return False
 
 
 def _is_root_ca_write(stream: StreamId, write: Write, table: AuthorityTable) -> bool:

@@ -16,7 +16,12 @@ from typing import NamedTuple
 
 from federation.events.chain import Verifier, compute_key_id, seal_message
 from federation.events.identifiers import LANES, Origin, StreamId
-from federation.events.incarnations import is_valid_generation
+from federation.events.incarnations import (
+    FIRST_INCARNATION,
+    get_generation,
+    is_reachable,
+    is_valid_generation,
+)
 from federation.rules.authority import AuthorityTable
 from federation.rules.root_succession import RootChain
 from souverix.internal.v1 import event_pb2, facts_pb2
@@ -142,6 +147,23 @@ class KeyRing:
         """Returns the sorted key generations that a controller was granted after its first, and above `after`."""
         generations = self._generations.get(controller, ())
         return sorted(generation for generation in generations if generation > after)
+
+    def get_latest_generation(self, controller: str) -> str:
+        """Returns the highest key generation that an upstream controller has granted to a controller, or revoked."""
+        revoked = (
+            get_generation(incarnation)
+            for domain, incarnation in self._revocations.get(controller, ())
+            if self.may_serve(controller, domain)
+        )
+        return max((FIRST_INCARNATION, *self._generations.get(controller, ()), *revoked))
+
+    def is_generation_plausible(self, controller: str, incarnation: str) -> bool:
+        """Returns whether the incarnation's key generation is low enough to come from a grant that is missing here."""
+        return is_reachable(get_generation(incarnation), self.get_latest_generation(controller))
+
+    def may_serve(self, controller: str, domain: str) -> bool:
+        """Returns whether a controller has a grant for `domain`, or no known grant at all."""
+        return domain in self._domains.get(controller, (domain,))
 
     def find_domains_of_key(self, controller: str, key_id: str) -> frozenset[str]:
         """Returns the domains in which a controller's key is authorized to sign."""

@@ -15,7 +15,8 @@ from typing import Any, NamedTuple
 
 from federation.events.aspects import DECLARED
 from federation.events.identifiers import Aspect, Lane, Origin, StreamId
-from federation.rules.keys import index_stream_ends
+from federation.events.incarnations import get_generation, is_valid_generation
+from federation.rules.keys import KeyRing, index_stream_ends
 from federation.rules.truncation import Truncation
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import controller_pb2
@@ -52,6 +53,7 @@ class RangeDecision(NamedTuple):
 class _Revocation(NamedTuple):
     domain: str
     incarnation: str
+    known_generation: str
     positions: dict[StreamId, facts_pb2.StreamEnd]
     #: The record, if it only locks the controller out (see `federation.writes.deferred_revocations`).
     deferred: facts_pb2.StreamSealed | None
@@ -96,7 +98,8 @@ class KnownInvalidations:
 class StreamRestrictions:
     """The stream revocations and decisions that a replay applies."""
 
-    def __init__(self) -> None:
+    def __init__(self, keys: KeyRing) -> None:
+        self._keys = keys
         self._revocations: dict[str, list[_Revocation]] = {}
         self._decisions: dict[StreamId, list[RangeDecision]] = {}
         self._contradicted: set[StreamId] = set()
@@ -119,6 +122,10 @@ class StreamRestrictions:
         entry = _Revocation(
             record.domain,
             record.incarnation,
+            record.known_generation
+            if is_valid_generation(record.known_generation)
+            and record.known_generation < record.incarnation
+            else get_generation(record.incarnation),
             index_stream_ends(record.controller, record.streams),
             record if record.deferred_by else None,
         )
@@ -215,14 +222,32 @@ class StreamRestrictions:
 
     def revoked_incarnation(self, controller: str) -> str:
         """Returns the highest revoked incarnation of a controller, or an empty string."""
-        return max(
-            (revocation.incarnation for revocation in self._revocations.get(controller, ())),
-            default="",
-        )
+        return max((each.incarnation for each in self._list_in_own_domain(controller)), default="")
 
     def count_revoked_generations(self, controller: str) -> int:
         """Returns how often a controller was revoked. Several revocations of one key generation count once."""
-        return len({revocation.incarnation for revocation in self._revocations.get(controller, ())})
+        return len(self.list_targeted_generations(controller))
+
+    def list_targeted_generations(self, controller: str) -> set[str]:
+        """Returns the generations that a controller's revocations were aimed at, or their authors had forgotten."""
+        return {
+            generation
+            for revocation in self._list_in_own_domain(controller)
+            for generation in (
+                revocation.known_generation,
+                *self._keys.list_generations(controller, after=revocation.known_generation),
+            )
+            if generation <= revocation.incarnation
+        }
+
+    def count_revocations(self, controller: str, generation: str) -> int:
+        """Returns the number of distinct revocations that cover a key generation."""
+        return sum(generation <= each.incarnation for each in self._list_in_own_domain(controller))
+
+    def _list_in_own_domain(self, controller: str) -> list[_Revocation]:
+        """Returns a controller's revocations, except those that an unrelated controller wrote in its own subtree."""
+        revocations = self._revocations.get(controller, ())
+        return [each for each in revocations if self._keys.may_serve(controller, each.domain)]
 
     def list_revoked_generations(self) -> list[tuple[str, str]]:
         """Returns the domain and the last incarnation of each revoked key generation, sorted."""

@@ -67,6 +67,9 @@ class StreamState:
     #: The HLC timestamp of the last event that was applied from a partially applied run, or 0. The index has only the
     #: timestamp of each run's last event.
     partial_run_timestamp: int = 0
+    #: True if a collapsed run follows other events. The writer can give such a run any hash, so `chain_hash` then
+    #: proves nothing about the earlier events to a controller that distrusts the writer.
+    has_chain_gap: bool = False
 
     @property
     def waiting_bytes(self) -> int:

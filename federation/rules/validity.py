@@ -56,7 +56,7 @@ class ValidityChecker:
         authority: AuthorityTable,
         streams: Mapping[StreamId, StreamState],
     ) -> None:
-        self.restrictions = StreamRestrictions()
+        self.restrictions = StreamRestrictions(keys)
         #: The truncations that determine which events replay must drop.
         self.truncations = Truncations()
         #: Streams with a truncation that was not preloaded. Their later runs are ignored until the rebuild.

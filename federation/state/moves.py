@@ -183,9 +183,14 @@ def is_after_cutoff(
 
 
 def ends_at_cutoff(state: FederationState, move: DomainMove, stream: StreamId) -> bool:
-    """Returns whether a former parent's stream ends with the chain hash that the move recorded."""
+    """Returns whether a former parent's stream verifiably ends with the chain hash that the move recorded."""
     name = stream_name(stream.origin, stream.lane)
-    return move.source_hashes.get(name) == state.chain_hash(stream)
+    progress = state.streams.get(stream)
+    return (
+        progress is not None
+        and not progress.has_chain_gap
+        and move.source_hashes.get(name) == progress.chain_hash
+    )
 
 
 def has_reached_cutoff(state: FederationState, streams: Iterable[StreamId]) -> bool:

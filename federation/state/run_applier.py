@@ -11,6 +11,7 @@ from federation.events.aspects import AUTHORITY, KEY_RETIREMENT
 from federation.events.codec import Write
 from federation.events.identifiers import Lane, StreamId
 from federation.rules.acceptance import (
+    CONTEXT_UNKNOWN,
     PENDING_REASONS,
     check_event,
     check_run,
@@ -21,6 +22,7 @@ from federation.rules.keys import KEY_NOT_VALID, KeyRing
 from federation.rules.streams import ReceivedRun, StreamState
 from federation.rules.validity import FINAL_REASONS, ValidityChecker
 from federation.state.applied import AppliedCommit
+from federation.state.citations import CitationChecker
 from federation.state.voided_events import VoidedEvents
 
 #: Number of waiting events that are searched for their domain's declaration. Every recheck repeats the search.
@@ -49,6 +51,7 @@ class RunApplier:
     authority: AuthorityTable
     validity: ValidityChecker
     voided: VoidedEvents
+    citations: CitationChecker
     #: Streams to recheck whenever control records change.
     blocked: set[StreamId] = field(default_factory=set)
     #: The streams that have a `quarantine_reason`.
@@ -177,8 +180,15 @@ class RunApplier:
                 state.record_signing_key(run.seal.key_id)
             elif reason := self._check_signer(stream, state, run, applied_count):
                 return reason
-            writes = filter(None, run.writes[applied_count : end_sequence - base_sequence])
-            for write in merges.plain(stream, writes, applied_commit):
+            writes = run.writes[applied_count : end_sequence - base_sequence]
+            if not is_local and (
+                premature := next(self.citations.iter_premature(stream, writes), 0)
+            ):
+                end_sequence = premature - 1
+                if end_sequence == state.applied:
+                    return CONTEXT_UNKNOWN
+                writes = writes[: end_sequence - state.applied]
+            for write in merges.plain(stream, filter(None, writes), applied_commit):
                 state.applied = write.sequence - 1
                 if not is_local and (
                     stream.lane is Lane.CONTROL or write.term > get_term(stream.domain)

@@ -29,7 +29,7 @@ from federation.events.aspects import (
     RUN_DECISION,
     STREAM_SEALED,
 )
-from federation.events.chain import Verifier, chain_start, matches_seal
+from federation.events.chain import Verifier, chain_start, is_collapsed, matches_seal
 from federation.events.codec import EventDecoder, Write, stream_from_message
 from federation.events.identifiers import B, Dot, Key, Lane, Origin, StreamId, as_key
 from federation.events.incarnations import (
@@ -49,7 +49,12 @@ from federation.events.merge import (
     pick_winner,
     write_weight,
 )
-from federation.rules.acceptance import BATCH_DECISION_ASPECTS, adopt_genesis, check_granting_write
+from federation.rules.acceptance import (
+    BATCH_DECISION_ASPECTS,
+    CONTEXT_UNKNOWN,
+    adopt_genesis,
+    check_granting_write,
+)
 from federation.rules.authority import AuthorityTable
 from federation.rules.evidence import RejectedRuns
 from federation.rules.keys import KeyRing
@@ -64,6 +69,7 @@ from federation.rules.truncation import ReappendQueue, parse_truncations
 from federation.rules.validity import FINAL_REASONS, ValidityChecker
 from federation.state.applied import TRANSITION_ASPECTS, AppliedCommit, RecentAudits, as_audit_item
 from federation.state.applied import AuditItem as AuditItem
+from federation.state.citations import CitationChecker
 from federation.state.confirmations import Confirmations
 from federation.state.conflicts import ConflictLedger
 from federation.state.deletions import find_lost_values, is_deleted
@@ -141,8 +147,11 @@ class FederationState:
         self._needs_recheck = False
         #: Detects events that have been invalidated retroactively.
         self.validity = ValidityChecker(controller, self.keys, self.authority, self.streams)
+        self.citations = CitationChecker(
+            self.streams, self.stream_directory, self.authority, self.validity.restrictions
+        )
         self._applier = RunApplier(
-            controller, self.keys, self.authority, self.validity, self.voided
+            controller, self.keys, self.authority, self.validity, self.voided, self.citations
         )
         #: Streams to recheck whenever control records change.
         self.blocked = self._applier.blocked
@@ -411,6 +420,8 @@ class FederationState:
         stream_state.chain_hash = run.seal.chain_hash
         last_write = received_run.writes[-1]
         hlc_timestamp = last_write.stamp if last_write is not None else run.removed_stamp
+        if last_write is None and run.first_sequence > 1 and is_collapsed(run):
+            stream_state.has_chain_gap = True
         stream_state.index.add(
             stream_state.received,
             offset,
@@ -441,18 +452,28 @@ class FederationState:
         control_offsets = self.control_offsets
         if stream.lane is Lane.CONTROL and not (control_offsets and control_offsets[-1] == offset):
             control_offsets.append(offset)
-        merges = MergeFunctions(self._merge_fast_path, self._merge)
-        self._applier.advance(stream, stream_state, applied_commit, merges)
+        self._advance(stream, applied_commit)
         if stream_state.waiting and stream_state.waiting[-1] is received_run:
             stream_state.waiting[-1] = received_run.with_events(run.events, previous_hash)
+        for other in self.stream_directory.list_streams([stream.domain]) if self.blocked else ():
+            if other.lane is stream.lane and self.streams[other].waiting_reason == CONTEXT_UNKNOWN:
+                self._advance(other, applied_commit)
         while self._needs_recheck:
             self._needs_recheck = False
             for blocked_stream in sorted(
                 self.blocked, key=lambda stream_id: (stream_id.lane, stream_id)
             ):
-                self._applier.advance(
-                    blocked_stream, self.streams[blocked_stream], applied_commit, merges
-                )
+                self._advance(blocked_stream, applied_commit)
+
+    def _advance(self, stream: StreamId, applied_commit: AppliedCommit) -> None:
+        """Applies a stream's waiting runs, as far as possible."""
+        stream_state = self.streams[stream]
+        is_new = not stream_state.applied
+        merges = MergeFunctions(self._merge_fast_path, self._merge)
+        self._applier.advance(stream, stream_state, applied_commit, merges)
+        if is_new and stream_state.applied and stream.origin.incarnation != FIRST_INCARNATION:
+            # Other streams may be waiting for lost events of the writer's previous incarnation.
+            self._needs_recheck = True
 
     def _merge_fast_path(
         self, stream: StreamId, writes: Iterable[Write], applied_commit: AppliedCommit

@@ -194,6 +194,7 @@ class CheckpointRecorder:
             index_page_count=stream_state.index.closed_page_count,
             waiting_reason=stream_state.waiting_reason,
             quarantine_reason=stream_state.quarantine_reason,
+            has_chain_gap=stream_state.has_chain_gap,
             blocked=stream in self._state.blocked,
             keys=[
                 snapshot_pb2.KeyUse(first_sequence=first_sequence, key_id=key_id)

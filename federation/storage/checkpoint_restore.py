@@ -123,6 +123,7 @@ class _Restorer:
                 keys=[(key_use.first_sequence, key_use.key_id) for key_use in part.keys],
                 skipped=[(span.first_sequence, span.last_sequence) for span in part.skipped],
                 partial_run_timestamp=part.partial_run_timestamp,
+                has_chain_gap=part.has_chain_gap,
             )
             if part.blocked:
                 state.blocked.add(stream)

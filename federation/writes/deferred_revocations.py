@@ -18,14 +18,15 @@ from collections.abc import Iterator
 from copy import deepcopy
 
 from federation.events.aspects import KEY_GRANT, REVOCATION_TARGET, STREAM_SEALED
+from federation.events.codec import Write
 from federation.events.identifiers import Identity, Key
-from federation.events.incarnations import get_generation_end
+from federation.events.incarnations import choose_generation, get_generation_end
 from federation.events.merge import context_after
 from federation.rules.keys import index_stream_ends
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal, is_preempted
-from federation.writes.stream_revocation import build_cut
-from souverix.internal.v1.facts_pb2 import RevocationTarget, StreamSealed
+from federation.writes.stream_revocation import build_cut, last_incarnation
+from souverix.internal.v1.facts_pb2 import KeyGrant, RevocationTarget, StreamSealed
 
 
 def list_own_deferred(state: FederationState) -> list[StreamSealed]:
@@ -48,9 +49,8 @@ def iter_due_cuts(state: FederationState, *, is_recovering: bool) -> Iterator[St
 def iter_due_extensions(state: FederationState) -> Iterator[StreamSealed]:
     """Yields deferred revocations for the key grants that this controller had forgotten when it revoked their owners.
 
-    For example, a zone is rebuilt after its region's backup, and the new host is stolen. The restored region can revoke
-    only the first host's key generation, until its parent returns the second. The root recovers such a grant only
-    if an administrator admits it.
+    For example, a zone is rebuilt after its region's backup, and the new host is stolen. If the restored region's clock
+    is slow, its revocation does not cover the new host's key generation, which its parent then returns.
     """
     restrictions = state.validity.restrictions
     for revocation in restrictions.list_deferred_by(state.controller):
@@ -68,15 +68,79 @@ def iter_due_extensions(state: FederationState) -> Iterator[StreamSealed]:
         if is_unrevoked and _list_upstream(state, revocation):
             extension = deepcopy(revocation)
             extension.incarnation = get_generation_end(generation)
+            extension.known_generation = ""
             yield extension
+
+
+def write_extension(proposal: Proposal, extension: StreamSealed) -> None:
+    """Extends a revocation, sparing a replacement that has joined since the restore. Raises `SigningKeyNotActive`."""
+    state, controller = proposal.state, extension.controller
+    _write_follow_up(proposal, extension)
+    revoked = state.validity.restrictions.revoked_incarnation(controller)
+    for grant in _iter_replacements(state, proposal.identity, extension.domain, controller):
+        if revoked < grant.body().first_incarnation <= extension.incarnation:
+            write_regrant(proposal, grant)
+
+
+def iter_due_regrants(state: FederationState, identity: Identity) -> Iterator[Write[KeyGrant]]:
+    """Yields the replacements that a slow clock has put below a revocation that the restore had removed.
+
+    That revocation predates the replacement, so it cannot be aimed at it. Any other revocation could be.
+    """
+    restrictions = state.validity.restrictions
+    revoked = {
+        (each.domain, each.controller) for each in restrictions.list_deferred_by(state.controller)
+    }
+    for domain, controller in sorted(revoked):
+        for grant in _iter_replacements(state, identity, domain, controller):
+            generation = grant.body().first_incarnation
+            is_forgotten = any(
+                write.origin.controller == identity.controller
+                and write.origin.incarnation < identity.incarnation
+                and write.body().incarnation >= generation
+                for write in state.siblings(Key(domain, grant.subject, STREAM_SEALED))
+            )
+            if is_forgotten and restrictions.count_revocations(controller, generation) == 1:
+                yield grant
+
+
+def write_regrant(proposal: Proposal, original: Write[KeyGrant]) -> None:
+    """Grants a replacement's key again, above all known generations. Raises `SigningKeyNotActive`."""
+    grant = original.body()
+    previous = last_incarnation(proposal.state, grant.controller)
+    grant.first_incarnation = choose_generation(previous, proposal.wall_ms, grant.public_key)
+    # A forgotten grant must remain a current value until `iter_due_extensions` has seen it.
+    context = context_after((original,))
+    proposal.write(
+        grant.domain,
+        original.subject,
+        KEY_GRANT,
+        grant,
+        principal=original.principal,
+        context=context,
+    )
+
+
+def _iter_replacements(
+    state: FederationState, identity: Identity, domain: str, controller: str
+) -> Iterator[Write[KeyGrant]]:
+    """Yields a controller's current grant, if it is a replacement that the local incarnation wrote."""
+    for write in state.siblings(Key(domain, f"controllers/{controller}", KEY_GRANT)):
+        grant = write.body()
+        if (
+            write.origin == identity.origin
+            and grant.first_incarnation
+            and not grant.replaced_key_ids
+        ):
+            yield write
 
 
 def write_cut(proposal: Proposal, revocation: StreamSealed) -> None:
     """Ends the streams of a deferred revocation, on behalf of its principal. Raises `SigningKeyNotActive`."""
-    write_follow_up(proposal, build_cut(proposal.state, revocation))
+    _write_follow_up(proposal, build_cut(proposal.state, revocation))
 
 
-def write_follow_up(proposal: Proposal, revocation: StreamSealed) -> None:
+def _write_follow_up(proposal: Proposal, revocation: StreamSealed) -> None:
     """Writes a revocation on behalf of the previous revocation's principal. Raises `SigningKeyNotActive`."""
     key = Key(revocation.domain, f"controllers/{revocation.controller}", STREAM_SEALED)
     original = proposal.winner(key)

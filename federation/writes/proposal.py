@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError
 
 from federation.errors import InvalidWrite
 from federation.events.aspects import AUDIT, AUTHORITY, DECLARED, GENESIS
-from federation.events.causality import CausalContext, covers, has_seen
+from federation.events.causality import CausalContext, covers, has_seen, join
 from federation.events.chain import (
     EPOCH_NONCE_BYTES,
     Signer,
@@ -83,6 +83,8 @@ def is_preempted(state: FederationState, key: Key, origin: Origin) -> bool:
 
     A forged context can claim to supersede writes that do not exist yet. A reconciler would retry such a write forever.
     """
+    if key.aspect.grow_only:
+        return False
     sequence = state.received(get_own_stream(key.domain, origin, key.aspect)) + 1
     return any(has_seen(sibling.context, origin, sequence) for sibling in state.siblings(key))
 
@@ -275,6 +277,10 @@ class Proposal:
         )
         resolves = self._resolved_dots(key, siblings, causal_context) if len(siblings) > 1 else ()
         sequence = self._next_sequences.get(stream) or self.state.received(stream) + 1
+        if has_seen(causal_context, self._origin, sequence):
+            # An inherited claim on this controller's future writes would outlast the forger's revocation.
+            others = (dot for dot in causal_context if dot.origin != self._origin)
+            causal_context = join([(tuple(others), Dot(self._origin, sequence - 1))])
         term = self._terms.get(domain) or self.state.authority.get_term(domain)
         if stamp is None:
             stamp = self._clock.tick(self._clock_ms)

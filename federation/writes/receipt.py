@@ -33,6 +33,9 @@ CHAIN_MISMATCH = "CHAIN_MISMATCH"
 #: Quarantine reason: a collapsed run of a revoked stream came from a peer that cannot vouch for it.
 EVENTS_REMOVED = "EVENTS_REMOVED"
 
+#: Quarantine reason: the run claims a key generation that its writer was not granted.
+GENERATION_NOT_GRANTED = "GENERATION_NOT_GRANTED"
+
 #: Maximum size of a run from a peer. Senders aim for half of this. A larger run could overflow a shared commit.
 MAX_RUN_BYTES = 512 * 1024
 
@@ -161,7 +164,9 @@ def check_received_run(
         return RunDecision(Receipt.QUARANTINED, run, rejection_reason)
     if _is_closed(peer, stream, head, state):
         return RunDecision(Receipt.QUARANTINED, run, STREAM_SEALED)
-    if stream in state.blocked and state.streams[stream].waiting_bytes >= MAX_UNAPPLIED_BYTES:
+    if not head.received and _exceeds_grant(stream.origin, state, verified=verified):
+        return RunDecision(Receipt.QUARANTINED, run, GENERATION_NOT_GRANTED)
+    if is_stream_full(state, stream):
         return RunDecision(Receipt.NO_SPACE, run)
     if stream not in state.streams and not (
         _can_add_stream(stream, state, verified=verified)
@@ -169,6 +174,23 @@ def check_received_run(
     ):
         return RunDecision(Receipt.NO_SPACE, run)
     return RunDecision(Receipt.ACCEPTED, run, "", verification.writes, verified)
+
+
+def is_stream_full(state: FederationState, stream: StreamId) -> bool:
+    """Returns whether a blocked stream has reached its limit of unapplied events."""
+    return stream in state.blocked and state.streams[stream].waiting_bytes >= MAX_UNAPPLIED_BYTES
+
+
+def _exceeds_grant(origin: Origin, state: FederationState, *, verified: bool) -> bool:
+    """Returns whether a new stream claims a key generation beyond its writer's grants.
+
+    A run with an unknown key may precede its grant, or contain it, as a genesis does. Such a run has no effect without
+    the grant, so it only needs to leave enough higher generations for the writer's replacements.
+    """
+    controller, incarnation = origin
+    if verified:
+        return get_generation(incarnation) > state.keys.get_latest_generation(controller)
+    return not state.keys.is_generation_plausible(controller, incarnation)
 
 
 def _is_closed(peer: str, stream: StreamId, head: StreamHead, state: FederationState) -> bool:

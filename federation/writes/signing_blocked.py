@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from federation.errors import SigningKeyNotActive
 from federation.events.identifiers import Lane, Origin, StreamId
-from federation.events.incarnations import is_restored
+from federation.events.incarnations import get_generation, is_restored
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, KEY_UNKNOWN, OUT_OF_SCOPE
 from federation.rules.restrictions import STREAM_SEALED
 from federation.state.moves import MOVING_AWAY, MOVING_IN, pause_reason
@@ -59,7 +59,7 @@ def check_signing_key(state: FederationState, origin: Origin, domain: str, key_i
     if has_grant and not keys.has_key(origin.controller, key_id):
         return KEY_UNKNOWN
     if is_in_lost_generation(state, origin):
-        # The key from the backup was revoked, so a stream that starts with its signature could never be replicated.
+        # Peers would reject the stream, because its key was revoked or its generation is not granted.
         return KEY_NOT_VALID
     if not has_grant:
         return ""
@@ -71,7 +71,12 @@ def check_signing_key(state: FederationState, origin: Origin, domain: str, key_i
 
 
 def is_in_lost_generation(state: FederationState, origin: Origin) -> bool:
-    """Returns whether this controller was restored to a time before the grant of its current key generation."""
+    """Returns whether a restore or revocation has removed the grant of this controller's current key generation."""
+    keys, (controller, incarnation) = state.keys, origin
+    if keys.list_granted_domains(controller) and get_generation(
+        incarnation
+    ) > keys.get_latest_generation(controller):
+        return True
     return is_restored(origin.incarnation) and state.has_lost_generation(origin)
 
 

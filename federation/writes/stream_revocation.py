@@ -12,7 +12,13 @@ from collections.abc import Mapping
 from federation.errors import DomainOutOfScope, InvalidWrite, NotFound, WrongState
 from federation.events.chain import compute_key_id
 from federation.events.identifiers import StreamId
-from federation.events.incarnations import FIRST_INCARNATION, choose_generation, get_generation_end
+from federation.events.incarnations import (
+    FIRST_INCARNATION,
+    choose_generation,
+    get_generation,
+    get_generation_end,
+    get_restore_number,
+)
 from federation.rules.streams import StreamState
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
@@ -54,20 +60,27 @@ def require_downstream_domain(state: FederationState, own_domain: str, controlle
 def last_incarnation(state: FederationState, controller: str) -> str:
     """Returns the highest incarnation that a revocation of `controller` must cover.
 
-    This is the end of the controller's highest known key generation, so it includes restores that are not known here.
+    This is the end of a key generation, so it includes the controller's restores that are not known here. If the local
+    controller was restored, it may also have forgotten generations. They are lower than its restore number, because
+    both numbers start with the time.
     """
+    highest = _get_known_generation(state, controller)
+    restore_number = get_restore_number(state.get_own_incarnation())
+    if restore_number > highest and state.keys.is_generation_plausible(controller, restore_number):
+        highest = restore_number
+    return get_generation_end(max(highest, state.keys.get_latest_generation(controller)))
+
+
+def _get_known_generation(state: FederationState, controller: str) -> str:
+    """Returns the highest key generation that `controller` is known to have had."""
     used_incarnations = (
         stream.origin.incarnation
-        for stream in state.streams
-        if stream.origin.controller == controller
+        for stream in state.stream_directory.list_written_by(controller)
+        if state.keys.is_generation_plausible(controller, stream.origin.incarnation)
     )
-    highest = max(
-        FIRST_INCARNATION,
-        *state.keys.list_generations(controller),
-        *used_incarnations,
-        state.validity.restrictions.revoked_incarnation(controller),
-    )
-    return get_generation_end(highest)
+    revoked = state.validity.restrictions.list_targeted_generations(controller)
+    granted = state.keys.list_generations(controller)
+    return get_generation(max((FIRST_INCARNATION, *granted, *revoked, *used_incarnations)))
 
 
 def streams_in_subtree(state: FederationState, controller: str, domain: str) -> list[StreamId]:
@@ -86,7 +99,9 @@ def last_valid_position(stream_state: StreamState) -> Position:
     If the stream is already revoked, the hash is empty, and `build_revocation` copies it from the earlier revocation.
     """
     if stream_state.waiting:
-        first_run = stream_state.waiting[0]
+        first_run, applied = stream_state.waiting[0], stream_state.applied
+        if applied >= first_run.first_sequence:
+            return applied, stream_state.get_chain_hash(applied, b"") or b""
         return first_run.first_sequence - 1, first_run.previous_hash
     if stream_state.applied < stream_state.received:
         return stream_state.applied, b""
@@ -142,7 +157,7 @@ def build_cut(state: FederationState, deferred: facts_pb2.StreamSealed) -> facts
         if stream.origin.incarnation <= deferred.incarnation
     }
     cut = build_revocation(state, controller, domain, positions, deferred.reason or "unknown")
-    cut.incarnation = deferred.incarnation
+    cut.incarnation, cut.known_generation = deferred.incarnation, deferred.known_generation
     return cut
 
 
@@ -173,6 +188,8 @@ def build_revocation(
         incarnation=last_incarnation(state, controller),
         reason=reason,
     )
+    if (known := _get_known_generation(state, controller)) < get_generation(revocation.incarnation):
+        revocation.known_generation = known
     for stream, (last_sequence, chain_hash) in sorted(positions.items()):
         if last_sequence > 0:
             limit = state.limit(stream)

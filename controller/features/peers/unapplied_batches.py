@@ -17,6 +17,7 @@ from federation.errors import InvalidField, NotFound, WrongState
 from federation.events.aspects import RUN_DECISION
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import StreamId
+from federation.rules.acceptance import CONTEXT_UNKNOWN
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, KEY_UNKNOWN
 from federation.rules.restrictions import CHAIN_CONFLICT, STREAM_SEALED
 from federation.rules.streams import StreamState
@@ -59,7 +60,7 @@ class UnappliedBatchMethods(ServicePart):
         check_text(request.reason, "reason")
         if not request.reason:
             raise InvalidField("reason", "is required for the audit log")
-        domain = _parse_domain(request.name)
+        domain, writer = _parse_name(request.name)
         self._replica.authorizer.check_domain(method_for_request(request), caller, domain)
 
         def decide(context: WriteContext) -> None:
@@ -80,7 +81,13 @@ class UnappliedBatchMethods(ServicePart):
             subject = batch.name.replace("unapplied/", "runs/", 1)
             context.write(domain, subject, RUN_DECISION, decision)
 
-        parent, resource = require_parent(self._state, domain), f"domains/{domain}/{request.name}"
+        # A decision is valid only if it comes from upstream of the writer, which may serve an ancestor domain.
+        tree = self._state.authority
+        writer_domain = tree.find_domain_served_by(writer) or domain
+        parent = require_parent(
+            self._state, writer_domain if tree.is_within(domain, writer_domain) else domain
+        )
+        resource = f"domains/{domain}/{request.name}"
         return await write_as_parent(self._replica, request, caller, parent, resource, decide)
 
 
@@ -90,7 +97,7 @@ def find_unapplied_batches(state: FederationState) -> Iterator[controller_pb2.Un
     """
     for stream, stream_state in state.streams.items():
         if stream_state.applied < stream_state.received:
-            yield _build_pending_batch(stream, stream_state)
+            yield _build_pending_batch(stream, stream_state, _find_batch_end(state, stream))
     for stream, rejected_runs in state.evidence.items():
         for chain_hash, run in rejected_runs.items():
             if not run.discarded:
@@ -108,8 +115,17 @@ def find_unapplied_batches(state: FederationState) -> Iterator[controller_pb2.Un
                 )
 
 
+def _find_batch_end(state: FederationState, stream: StreamId) -> int:
+    """Returns the end of a stream's pending batch. Events after the last unknown context need no decision."""
+    progress = state.streams[stream]
+    if progress.waiting_reason != CONTEXT_UNKNOWN:
+        return progress.received
+    writes = (write for run in reversed(progress.waiting) for write in reversed(run.writes))
+    return next(state.citations.iter_premature(stream, writes), progress.received)
+
+
 def _build_pending_batch(
-    stream: StreamId, stream_state: StreamState
+    stream: StreamId, stream_state: StreamState, last_sequence: int
 ) -> controller_pb2.UnappliedBatch:
     if not stream_state.waiting:
         state = controller_pb2.BATCH_STATE_VOID
@@ -121,8 +137,8 @@ def _build_pending_batch(
     return _build_batch(
         stream,
         first_sequence,
-        stream_state.received,
-        stream_state.chain_hash,
+        last_sequence,
+        stream_state.get_chain_hash(last_sequence, b"") or b"",
         state=state,
         reason=stream_state.quarantine_reason or stream_state.waiting_reason,
         size_bytes=stream_state.waiting_bytes,
@@ -181,7 +197,8 @@ def _require_batch(state: FederationState, name: str) -> controller_pb2.Unapplie
     )
 
 
-def _parse_domain(name: str) -> str:
+def _parse_name(name: str) -> tuple[str, str]:
+    """Returns the domain and the writer of a batch."""
     parts = name.split("/")
     if len(parts) != 7 or parts[0] != "unapplied":
         raise InvalidField(
@@ -189,4 +206,4 @@ def _parse_domain(name: str) -> str:
             "must have the form unapplied/DOMAIN/CONTROLLER/INCARNATION/LANE/LAST/HASH, as returned "
             "by ListUnappliedBatches",
         )
-    return parts[1]
+    return parts[1], parts[2]

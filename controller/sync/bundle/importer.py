@@ -57,7 +57,7 @@ from federation.sync.bundles import (
 from federation.sync.link_scope import LinkScope
 from federation.sync.name_claims import receive_on_link
 from federation.writes.proposal import Proposal
-from federation.writes.receipt import Receipt
+from federation.writes.receipt import Receipt, is_stream_full
 from souverix.formats.bundle.errors import BundleErrorReason, InvalidBundle
 from souverix.formats.bundle.reader import BundleReader
 from souverix.internal.v1 import bundle_pb2, event_pb2, feeds_pb2
@@ -176,6 +176,10 @@ class BundleImporter:
         self._is_incomplete = False
         #: The returned streams whose signing key was unknown when the current pass reached them.
         self._streams_awaiting_keys: set[StreamId] = set()
+        #: The streams whose remaining events stay with the exporter, because too many are unapplied here.
+        self._full_streams: set[StreamId] = set()
+        #: True if the current pass could not store some events of another stream.
+        self._has_gap = False
         self._replica = replica
         self._blobs = blobs
         self._payloads = payloads
@@ -417,7 +421,12 @@ class BundleImporter:
                 fork_detector.rejected,
                 fork_detector.skipped,
             )
-        gaps = (gap for gap in checker.missing.values() if gap.stream not in self._skipped_streams)
+        gaps = (
+            gap
+            for gap in checker.missing.values()
+            if gap.stream not in self._skipped_streams
+            and not is_stream_full(self._state, gap.stream)
+        )
         for gap in islice(gaps, MAX_REPORTED_GAPS):
             result.missing.add(
                 stream=stream_to_message(gap.stream),
@@ -504,16 +513,22 @@ class BundleImporter:
         """Appends the volume's events to the log. Raises `ServiceError` if some of them cannot be appended.
 
         A restored or rebuilt controller accepts its own earlier events only after the grant of their key. That grant
-        can come later in the exporter's log, so the volume is read again for as long as a pass brings new keys.
+        can come later in the exporter's log, so the volume is read again for as long as a pass brings new keys, or
+        unblocks a full stream. A stream that cannot be appended does not hold back the others.
         """
         while True:
             self._streams_awaiting_keys.clear()
+            self._full_streams.clear()
             key_count = self._count_upstream_keys(scope)
             await self._apply_once(reader, contents, scope, checker.second_pass(), result)
-            if not self._streams_awaiting_keys:
-                return
-            if self._count_upstream_keys(scope) == key_count:
+            if self._has_gap:
                 raise _build_interrupted_error()
+            if all(is_stream_full(self._state, stream) for stream in self._full_streams):
+                if not self._streams_awaiting_keys:
+                    result.rejected_batches += len(self._full_streams)
+                    return
+                if self._count_upstream_keys(scope) == key_count:
+                    raise _build_interrupted_error()
             contents = reader.contents(self._private_key)
 
     def _count_upstream_keys(self, scope: LinkScope) -> int:
@@ -595,7 +610,7 @@ class BundleImporter:
     ) -> None:
         """Waits for the oldest in-flight proposal and adds its counts to `result`.
 
-        Raises the proposal's error, or `ServiceError` if a run depends on an event that was not applied.
+        Raises the proposal's error.
         """
         # Do not await the task itself: a cancellation would also cancel the task, and its outcome would be unknown.
         await asyncio.wait({in_flight[0]})
@@ -607,8 +622,12 @@ class BundleImporter:
             elif (
                 receipt in (Receipt.GAP, Receipt.NO_SPACE)
                 and stream not in self._streams_awaiting_keys
+                and stream not in self._full_streams
             ):
-                raise _build_interrupted_error()
+                if is_stream_full(self._state, stream):
+                    self._full_streams.add(stream)
+                else:
+                    self._has_gap = True
 
     async def _store_blobs(self, content: bundle_pb2.Content, scope: LinkScope) -> None:
         """Stores blobs ahead of the events that reference them. Skips domains that this controller does not accept."""

@@ -16,8 +16,7 @@ from federation.errors import DomainOutOfScope, NotFound, SigningKeyNotActive, W
 from federation.events.aspects import POLICY, STREAM_SEALED
 from federation.events.chain import chain_start, extend_chain, seal
 from federation.events.codec import stream_from_message, stream_to_message
-from federation.events.identifiers import Identity, Key, Lane, StreamId
-from federation.events.incarnations import LAST_INCARNATION
+from federation.events.identifiers import Key, Lane, StreamId
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt
@@ -269,7 +268,7 @@ def test_revoked_controller_continues_with_a_new_incarnation_and_granted_key(
 
 def write_in_ungranted_generation(thief: MemoryController) -> None:
     """Writes a policy without the check that stops an honest controller."""
-    with patch.object(thief.state, "has_lost_generation", return_value=False):
+    with patch("federation.writes.signing_blocked.is_in_lost_generation", return_value=False):
         thief.write_policy(ZONE, "evil")
 
 
@@ -281,15 +280,16 @@ def test_stolen_key_cannot_sign_a_later_incarnation_even_if_it_arrives_first(
     thief.signer = tree.zone.signer
     thief.receive_from(tree.region)
     write_in_ungranted_generation(thief)
-    tree.root.receive_from(tree.region)
-    tree.root.receive_from(thief)
-    assert version(tree.root.state) == "evil"
+    # A controller stores such a run only if it does not know the key yet.
+    observer = tree.observer()
+    observer.receive(thief.name, thief.commits[-1].runs[0])
+    observer.receive_from(tree.region)
 
     tree.region.expel(tree.zone.name)
-    tree.root.receive_from(tree.region)
+    observer.receive_from(tree.region)
 
-    assert version(tree.root.state) == ""
-    assert tree.root.state.streams[stream_of(thief)].waiting_reason == "KEY_NOT_VALID"
+    assert version(observer.state) == ""
+    assert observer.state.streams[stream_of(thief)].waiting_reason == "KEY_NOT_VALID"
 
 
 def test_a_revocation_covers_incarnations_that_the_parent_has_not_seen(tree: Tree) -> None:
@@ -318,14 +318,6 @@ def test_restore_is_recorded_again_if_a_revocation_invalidates_it(
     tree.zone.receive_from(tree.region)
     tree.zone.go_on()
     assert has_unrecorded_restore(tree.zone.state, tree.zone.identity) == is_restored
-
-
-def test_the_highest_possible_incarnation_can_be_revoked(tree: Tree) -> None:
-    tree.zone.identity = Identity(tree.zone.name, ZONE, LAST_INCARNATION)
-    write_in_ungranted_generation(tree.zone)
-    tree.region.receive_from(tree.zone)
-    tree.region.expel(tree.zone.name, {})
-    assert version(tree.region.state) == ""
 
 
 def test_a_revocation_survives_a_repair_that_replaces_the_declaration_of_its_domain(

@@ -378,9 +378,9 @@ def test_only_late_writes_of_a_superseded_master_are_reported(
 
 def test_local_incarnation_is_the_highest_one_written(region: MemoryController) -> None:
     assert region.state.get_own_incarnation() == "1"
-    region.identity = Identity(region.name, "region-a", "3")
+    region.identity = Identity(region.name, "region-a", "1-3")
     region.write_policy("region-a", "v1")
-    assert region.state.get_own_incarnation() == "3"
+    assert region.state.get_own_incarnation() == "1-3"
 
 
 def test_sibling_dots_match_their_streams(region: MemoryController) -> None:

@@ -7,10 +7,13 @@ from collections.abc import Iterator
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import ProbeContext, probe, quantize_extent
 from controller.fleet.attention.rules import AttentionLimits, Severity
+from federation.rules.acceptance import CONTEXT_UNKNOWN
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, KEY_UNKNOWN
 from federation.rules.restrictions import STREAM_SEALED
+from federation.rules.streams import StreamState
 from federation.state.name_collisions import is_blocked_by_collision
 from federation.state.state import FederationState
+from federation.writes.receipt import GENERATION_NOT_GRANTED
 from federation.writes.transfers import find_missing_transfer
 from souverix.v1 import attention_pb2
 
@@ -53,7 +56,9 @@ def check_streams(
     grace_period_ms = limits.stream_waits_after_s * 1000
     for stream in sorted(state.blocked.union(state.quarantined, state.evidence)):
         if (progress := state.streams.get(stream)) is None:
-            continue
+            if all(run.reason != GENERATION_NOT_GRANTED for run in state.evidence[stream].values()):
+                continue
+            progress = StreamState(0, b"")
         # The events of a revoked controller need no decision, and are reported as voided.
         rejected_count = sum(
             not run.discarded and run.reason != STREAM_SEALED
@@ -104,4 +109,11 @@ def check_streams(
                     "; if the key grant was lost, confirm who wrote the batches and accept them"
                 )
             kind, severity = STREAM_WAITING, Severity.MEDIUM
+            if progress.waiting_reason == CONTEXT_UNKNOWN:
+                severity = Severity.HIGH
+                message += (
+                    "; they claim to supersede upstream events that have not arrived, which a stolen "
+                    "controller can cause. Revoke that controller, or unblock the stream with "
+                    "`souverixctl federation discard-batch`"
+                )
             yield Condition(kind, domain, subject, severity, first_unapplied_ms, message, next_step)

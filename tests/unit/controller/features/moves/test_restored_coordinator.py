@@ -87,6 +87,17 @@ async def test_a_node_write_is_copied_when_a_later_event_verifies_it() -> None:
     assert NODE_SPEC.read(site.root.state, "new", NODE) == SPEC
 
 
+def test_a_collapsed_run_with_the_cutoff_hash_verifies_nothing() -> None:
+    site = RestoredSite()
+    site.recover_cutoff()
+    [run] = site.region.commits[-1].runs
+    run.events[:] = [b""]
+
+    site.root.receive(site.region.name, run)
+
+    assert not find_late_writes(site.root.state, site.root.name, NODE)
+
+
 async def test_no_node_write_is_copied_while_the_cutoff_may_still_return() -> None:
     site = RestoredSite()
     reconciler = LateWriteReconciler(site.replica)

@@ -1,0 +1,178 @@
+"""A stolen controller cannot claim future events or key generations, or alter pruned history."""
+
+from __future__ import annotations
+
+import json
+from unittest import mock
+
+import pytest
+
+from federation.events.aspects import EXISTENCE
+from federation.events.identifiers import Dot, Key, Origin
+from souverix.v1 import controller_pb2
+from tests.fleet import theft
+from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
+from tests.fleet.replication import assert_log_verifies, create_policy, policies
+
+#: Time after which a waiting stream has an attention item.
+REPORT_TIME_S = 660
+
+
+def create_binding(zone: Controller) -> None:
+    zone.ctl(
+        "create role-binding zone/door --role domain-admin --member user:former --wait-durable global"
+    )
+
+
+def has_binding(at: Controller) -> bool:
+    return "user:former" in at.ctl("get role-bindings --domain zone").out
+
+
+def forge_context(fleet: Fleet, forger: Controller, victim: Controller) -> None:
+    """Writes the binding again, claiming to supersede all future writes of `victim`."""
+    key = Key("zone", "bindings/door", EXISTENCE)
+    [current] = theft.replica_of(forger).state.siblings(key)
+    context = (Dot(Origin(victim.id, "1"), 10**9), current.dot)
+    theft.commit(
+        fleet,
+        forger,
+        lambda p: p.write(*key, current.body(), principal="user:alice", context=context),
+    )
+
+
+def discard_batch(at: Controller) -> None:
+    [batch] = at.api.ListUnappliedBatches(controller_pb2.ListUnappliedBatchesRequest()).batches
+    at.ctl("federation discard-batch", batch.name, "--reason=forged")
+
+
+def test_a_zone_cannot_make_its_parent_ignore_a_deletion(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    create_binding(zone)
+    forge_context(fleet, zone, root)
+    zone.stop()
+    theft.revoke(fleet, zone)
+
+    root.ctl("delete role-binding zone/door")
+
+    assert not has_binding(root)
+
+
+@pytest.mark.parametrize("action", ["discard", "revoke"])
+def test_an_honest_zone_recovers_from_an_inherited_context(fleet: Fleet, action: str) -> None:
+    root, region = fleet.root, fleet.add_controller("region", level="regional")
+    zone = fleet.add_controller("zone", region)
+    create_binding(zone)
+    zone.ctl("create node edge")
+    # An honest controller removes claims on its own future.
+    with mock.patch("federation.writes.proposal.has_seen", return_value=False):
+        forge_context(fleet, region, region)
+    zone.ctl("delete role-binding zone/door")
+    zone.ctl("create node later")
+    zone.ctl("set desired-state edge --config app:lane=state --wait-durable global")
+    assert "lane" in root.ctl("get node edge -o json").out
+    assert "later" not in root.ctl("get nodes").out
+
+    if action == "revoke":
+        theft.revoke(fleet, region)
+    else:
+        fleet.advance(seconds=REPORT_TIME_S)
+        [item] = root.attention("STREAM_WAITING")
+        assert "discard-batch" in str(item)
+        discard_batch(root)
+        fleet.advance(seconds=RECONNECT_TIME_S)
+        assert has_binding(zone)
+
+    assert "later" in root.ctl("get nodes").out
+    assert has_binding(root) == (action == "discard")
+    assert not root.attention("STREAM_WAITING")
+
+
+def test_the_root_discards_a_regions_batch_in_a_zone(fleet: Fleet) -> None:
+    root, region = fleet.root, fleet.add_controller("region", level="regional")
+    create_binding(fleet.add_controller("zone", region))
+    forge_context(fleet, region, root)
+
+    discard_batch(root)
+
+    assert not theft.replica_of(root).state.blocked
+
+
+def test_a_write_that_would_be_ignored_fails(fleet: Fleet) -> None:
+    zone = fleet.add_controller("zone")
+    create_binding(zone)
+    forge_context(fleet, fleet.root, zone)
+
+    assert "WRITE_PREEMPTED" in zone.ctl("delete role-binding zone/door", code=None).err
+
+
+@pytest.mark.parametrize("is_air_gapped", [False, True])
+def test_a_full_stream_does_not_hold_back_other_streams(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch, is_air_gapped: bool
+) -> None:
+    monkeypatch.setattr("federation.writes.receipt.MAX_UNAPPLIED_BYTES", 1)
+    root, zone = fleet.root, fleet.add_controller("zone")
+    create_binding(zone)
+    zone.ctl("create node edge")
+    forge_context(fleet, zone, root)
+    if is_air_gapped:
+        fleet.partition(zone)
+
+    def sync() -> None:
+        if is_air_gapped:
+            root.send_bundle(zone)
+            fleet.advance(seconds=5)
+            zone.send_bundle(root)
+        fleet.advance(seconds=RECONNECT_TIME_S)
+
+    for name in ("first", "second"):
+        create_policy(zone, f"zone/{name}")
+        zone.ctl(f"set desired-state edge --config app:{name}=1")
+        sync()
+        assert name in root.ctl("get node edge -o json").out
+    assert not policies(root, "zone")
+
+    discard_batch(root)
+    sync()
+
+    assert sorted(policies(root, "zone")) == ["first", "second"]
+
+
+def test_a_zone_cannot_use_up_the_generations_of_its_replacement(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    zone.stop()
+    (zone.data_dir / "incarnation.json").write_text(json.dumps({"incarnation": "f" * 16}))
+    with mock.patch("federation.writes.signing_blocked.is_in_lost_generation", return_value=False):
+        zone.start()
+        create_policy(zone, "zone/by-the-thief")
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    assert root.attention("STREAM_QUARANTINED")
+
+    theft.rebuild(fleet, zone)
+
+    create_policy(zone, "zone/rebuilt", durable_at="global")
+    assert sorted(policies(root, "zone")) == ["rebuilt"]
+
+
+def test_a_region_cannot_alter_the_roots_artifact(fleet: Fleet) -> None:
+    genuine, forged = "a" * 64, "b" * 64
+    root, region = fleet.root, fleet.add_controller("region", level="regional")
+    zone = fleet.add_controller("zone", region)
+    since = theft.mark_time(fleet)
+    fleet.partition(zone)
+    root.ctl("create node filler")
+    root.ctl(
+        "create artifact global/gw --kind package --component gw --component-version 2",
+        f"--digest=sha256:{genuine}",
+    )
+    fleet.advance(seconds=5)
+    with theft.altering(region, genuine, forged):
+        fleet.heal(zone)
+        fleet.advance(seconds=RECONNECT_TIME_S)
+        region.stop()
+
+    theft.revoke(fleet, region, since)
+    theft.rebuild(fleet, region)
+    fleet.advance(seconds=2 * RECONNECT_TIME_S)
+
+    assert_log_verifies(zone)
+    assert genuine in zone.ctl("get artifact global/gw -o json").out

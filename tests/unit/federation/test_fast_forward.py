@@ -1,0 +1,272 @@
+"""A stolen key cannot claim counters or events that do not exist yet."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+
+import pytest
+
+from controller.fleet import log_rollback, recovery
+from controller.pki.signing import Ed25519Signer
+from federation.events.aspects import KEY_GRANT, STREAM_SEALED
+from federation.events.chain import build_sealed_runs, chain_start
+from federation.events.identifiers import Dot, Origin
+from federation.events.incarnations import LAST_INCARNATION, get_generation
+from federation.rules.acceptance import CONTEXT_UNKNOWN, COUNTER_TOO_HIGH
+from federation.writes.proposal import Proposal, is_preempted
+from federation.writes.receipt import Receipt
+from federation.writes.stream_revocation import build_key_grant, decide_revocation
+from federation.writes.transfers import authority_key
+from souverix.internal.v1.facts_pb2 import LogRolledBack, StreamSealed
+from souverix.v1.policy_pb2 import PolicySpec
+from tests.federation_fixture import MemoryController, controller_below
+from tests.simulation.attention import confirm_membership
+from tests.unit.federation.sealed_tree import (
+    POLICY,
+    ZONE,
+    Tree,
+    facts,
+    runs_of,
+    stream_of,
+    taken,
+    version,
+)
+
+HOUR_MS = 3_600_000
+
+
+@pytest.fixture
+def tree() -> Tree:
+    return Tree()
+
+
+def future_of(controller: MemoryController) -> tuple[Dot, ...]:
+    return (Dot(controller.identity.origin, 10**9),)
+
+
+def replace(
+    parent: MemoryController, child: MemoryController, *, is_recovering: bool = False
+) -> Ed25519Signer:
+    """Revokes a controller, and returns the key that its replacement is granted."""
+    key, name, domain = Ed25519Signer.generate(), child.name, child.identity.domain
+
+    def decide(proposal: Proposal) -> None:
+        state, subject = proposal.state, f"controllers/{name}"
+        revocation = decide_revocation(state, name, domain, "stolen", is_recovering=is_recovering)
+        grant = build_key_grant(
+            state, name, domain, key.public_key, parent.now_ms, is_replacement=True
+        )
+        proposal.write(domain, subject, STREAM_SEALED, revocation, principal="user:test")
+        proposal.write(domain, subject, KEY_GRANT, grant, principal="user:test")
+
+    parent.submit(decide)
+    return key
+
+
+def is_revoked(at: MemoryController, owner: MemoryController, key: Ed25519Signer) -> bool:
+    state = at.state
+    return state.keys.is_revoked(owner.name, owner.identity.domain, key.key_id, state.authority)
+
+
+def reconcile(controller: MemoryController) -> None:
+    for _ in range(5):
+        controller.submit(recovery.write_due_records)
+
+
+def restore(controller: MemoryController, backup: int) -> None:
+    controller.set_back(backup)
+    controller.go_on_after(controller.identity.incarnation)
+    reconcile(controller)
+
+
+# Causal contexts.
+
+
+@pytest.mark.parametrize("incarnation", ["1", "1-7"])
+def test_a_revocation_voids_only_the_events_from_a_forged_context_on(
+    tree: Tree, incarnation: str
+) -> None:
+    def write_both(proposal: Proposal) -> None:
+        context = (Dot(Origin(tree.root.name, incarnation), 10**9),)
+        proposal.write(*POLICY, PolicySpec(version="honest"), principal="")
+        proposal.write(*POLICY, PolicySpec(version="forged"), principal="", context=context)
+
+    tree.zone.submit(write_both)
+    tree.region.receive_from(tree.zone)
+    assert tree.region.state.streams[stream_of(tree.zone)].waiting_reason == CONTEXT_UNKNOWN
+
+    tree.region.expel(tree.zone.name)
+    tree.root.receive_from(tree.region)
+
+    assert version(tree.root.state) == version(tree.region.state) == "honest"
+    assert not tree.root.state.blocked
+
+
+@pytest.mark.parametrize("outcome", ["arrives", "is lost", "is void"])
+def test_an_honest_write_waits_only_until_the_fate_of_its_predecessor_is_known(
+    tree: Tree, outcome: str
+) -> None:
+    root, region, zone = tree.root, tree.region, tree.zone
+    backup = len(region.commits)
+    region.write_policy(ZONE, "first")
+    zone.receive_from(region)
+    zone.write_policy(ZONE, "second")
+    root.receive(region.name, zone.commits[-1].runs[0])
+    assert version(root.state) == ""
+
+    if outcome == "is lost":
+        restore(region, backup)
+    if outcome == "is void":
+        root.expel(region.name)
+    else:
+        root.receive_from(region)
+
+    assert version(root.state) == "second"
+    assert facts(root.replayed()) == facts(root.state)
+
+
+def test_a_zone_does_not_inherit_a_claim_on_the_roots_future(tree: Tree) -> None:
+    tree.region.write_policy(ZONE, "forged", context=future_of(tree.root))
+    tree.zone.receive_from(tree.region)
+    assert not tree.zone.write_policy(ZONE, "honest").context
+
+
+def test_a_zone_does_not_inherit_a_claim_on_its_own_future(tree: Tree) -> None:
+    tree.region.write_policy(ZONE, "forged", context=future_of(tree.zone))
+    tree.zone.receive_from(tree.region)
+    tree.zone.write_policy(ZONE, "honest")
+
+    tree.root.expel(tree.region.name)
+    tree.zone.receive_from(tree.root)
+
+    assert not is_preempted(tree.zone.state, POLICY, tree.zone.identity.origin)
+
+
+# Key generations and terms.
+
+
+@pytest.mark.parametrize(
+    ("incarnation", "is_key_known"),
+    [("7", True), (LAST_INCARNATION, True), (LAST_INCARNATION, False)],
+)
+def test_a_run_beyond_the_granted_generation_is_not_stored(
+    tree: Tree, incarnation: str, is_key_known: bool
+) -> None:
+    zone, write = tree.zone, tree.zone.write_policy(ZONE, "forged")
+    stream = stream_of(zone)._replace(origin=Origin(zone.name, incarnation))
+    signer = zone.signer if is_key_known else Ed25519Signer.generate()
+    [(run, _)] = build_sealed_runs(signer, stream, chain_start(stream), [write], b"")
+
+    assert taken(tree.region, run, zone.name) is Receipt.QUARANTINED
+    assert not is_revoked(tree.region, zone, replace(tree.region, zone))
+
+
+@pytest.mark.parametrize("record", ["term", "grant", "revocation"])
+def test_a_region_cannot_use_up_the_counters_of_a_zone(tree: Tree, record: str) -> None:
+    region, name = tree.region, tree.zone.name
+    subject = f"controllers/{name}"
+    if record == "term":
+        authority = deepcopy(region.state.authority.records[ZONE])
+        authority.term = 2**64 - 1
+        region.submit(lambda p: p.write(*authority_key(ZONE), authority, principal=""))
+    elif record == "grant":
+        key = Ed25519Signer.generate().public_key
+        grant = build_key_grant(region.state, name, ZONE, key, 0, is_replacement=True)
+        grant.first_incarnation = get_generation(LAST_INCARNATION)
+        region.submit(lambda p: p.write(ZONE, subject, KEY_GRANT, grant, principal=""))
+    else:
+        sealed = StreamSealed(controller=name, domain=ZONE, incarnation=LAST_INCARNATION)
+        region.submit(lambda p: p.write(ZONE, subject, STREAM_SEALED, sealed, principal=""))
+
+    tree.root.receive_from(region)
+
+    stream = stream_of(region)._replace(domain=ZONE)
+    assert tree.root.state.streams[stream].quarantine_reason == COUNTER_TOO_HIGH
+
+
+def test_a_region_cannot_raise_the_generation_of_a_sibling(tree: Tree) -> None:
+    name = controller_below(tree.root, "sibling-control", "sibling").name
+    sealed = StreamSealed(controller=name, domain=ZONE, incarnation="e")
+    tree.region.submit(
+        lambda p: p.write(ZONE, f"controllers/{name}", STREAM_SEALED, sealed, principal="")
+    )
+
+    tree.root.receive_from(tree.region)
+
+    assert not tree.root.state.validity.restrictions.revoked_incarnation(name)
+    assert tree.root.state.keys.get_latest_generation(name) == "1"
+
+
+@pytest.mark.parametrize("incarnation", ["1-7", LAST_INCARNATION])
+def test_a_forged_restore_record_does_not_affect_the_replacements_recovery(
+    tree: Tree, incarnation: str
+) -> None:
+    region = tree.region
+    key = log_rollback.rollback_record_key(region.identity.domain, region.name)
+    record = LogRolledBack(incarnation=incarnation, key_epoch=2**64 - 1, repeats=2**32 - 1)
+    record.time.FromMilliseconds(region.now_ms)
+    record.end_time.FromMilliseconds(region.now_ms)
+    region.submit(lambda p: p.write(*key, record, principal=""))
+    tree.root.receive_from(region)
+    region.signer = replace(tree.root, region)
+    region.receive_from(tree.root)
+    region.go_on()
+
+    restore(region, len(region.commits))
+
+    assert recovery.is_recovering(region.state, region.identity)
+    region.submit(confirm_membership)
+    assert not recovery.is_recovering(region.state, region.identity)
+
+
+# Generations that a restore has removed.
+
+
+@pytest.mark.parametrize("case", ["at the root", "after the cut", "granted by another controller"])
+def test_a_revocation_covers_a_forgotten_generation(tree: Tree, case: str) -> None:
+    parent, child = (tree.root, tree.region) if case == "at the root" else (tree.region, tree.zone)
+    granter = parent if case == "after the cut" else tree.root
+    backup = len(parent.commits)
+    stolen, lost_runs = replace(granter, child), runs_of(granter)
+    parent.now_ms += HOUR_MS
+    restore(parent, backup)
+    new = replace(parent, child, is_recovering=True)
+    if case == "after the cut":
+        parent.submit(confirm_membership)
+        reconcile(parent)
+
+    for run in lost_runs:
+        parent.receive("a peer", run)
+
+    assert [is_revoked(parent, child, key) for key in (stolen, new)] == [True, False]
+    assert parent.state.validity.restrictions.count_revoked_generations(child.name) == 2
+
+
+@pytest.mark.parametrize("is_stolen_again", [False, True])
+@pytest.mark.parametrize("lost_rebuilds", [1, 2])
+def test_a_slow_clock_does_not_revoke_a_replacement(
+    tree: Tree, lost_rebuilds: int, is_stolen_again: bool
+) -> None:
+    region, zone, backup = tree.region, tree.zone, len(tree.region.commits)
+    stolen = [replace(region, zone) for _ in range(lost_rebuilds)]
+    lost_runs = runs_of(region)
+    region.now_ms -= HOUR_MS
+    restore(region, backup)
+    zone.signer = replace(region, zone, is_recovering=True)
+    zone.receive_from(region)
+    zone.go_on()
+    if is_stolen_again:
+        region.expel(zone.name)
+
+    for run in lost_runs:
+        region.receive(tree.root.name, run)
+    reconcile(region)
+
+    assert is_revoked(region, zone, zone.signer) == is_stolen_again
+    if not is_stolen_again:
+        assert all(is_revoked(region, zone, key) for key in stolen)
+        zone.receive_from(region)
+        zone.go_on()
+        zone.write_policy(ZONE, "rebuilt")
+        region.receive_from(zone)
+        assert version(region.state) == "rebuilt"
