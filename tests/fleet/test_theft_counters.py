@@ -144,7 +144,8 @@ def test_a_zone_cannot_use_up_the_generations_of_its_replacement(fleet: Fleet) -
     with mock.patch("federation.writes.signing_blocked.is_in_lost_generation", return_value=False):
         zone.start()
         create_policy(zone, "zone/by-the-thief")
-    fleet.advance(seconds=RECONNECT_TIME_S)
+        fleet.advance(seconds=RECONNECT_TIME_S)
+        zone.stop()
     assert root.attention("STREAM_QUARANTINED")
 
     theft.rebuild(fleet, zone)

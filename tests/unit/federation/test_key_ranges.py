@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 
@@ -218,7 +219,8 @@ def test_a_revocation_covers_an_unused_grant(
 
     for incarnation in ("1", "1-1", *root.state.keys.list_generations(region.name)):
         region.start_incarnation(incarnation)
-        region.write_policy("region-a", "stolen")
+        with patch("federation.writes.signing_blocked.is_in_lost_generation", return_value=False):
+            region.write_policy("region-a", "stolen")
         assert receipt(root, own_runs(region)[-1]) is Receipt.QUARANTINED
 
 
