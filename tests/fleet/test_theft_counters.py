@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from unittest import mock
 
 import pytest
@@ -139,10 +138,8 @@ def test_a_full_stream_does_not_hold_back_other_streams(
 
 def test_a_zone_cannot_use_up_the_generations_of_its_replacement(fleet: Fleet) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
-    zone.stop()
-    (zone.data_dir / "incarnation.json").write_text(json.dumps({"incarnation": "f" * 16}))
     with mock.patch("federation.writes.signing_blocked.is_in_lost_generation", return_value=False):
-        zone.start()
+        theft.set_incarnation(fleet, zone, "f" * 16)
         create_policy(zone, "zone/by-the-thief")
         fleet.advance(seconds=RECONNECT_TIME_S)
         zone.stop()
