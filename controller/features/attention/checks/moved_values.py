@@ -32,7 +32,7 @@ NODE_WRITES_NOT_MOVED = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_WRITES_NOT_MOVED,
     weight=15,
     title="Late changes to {id} were not copied to {domain}",
-    group_title="{count} moved nodes in {domain} have late changes that were not copied",
+    group_title="{count} nodes in {domain} have late changes that were not copied",
     group_next_step="get attention --kind node-writes-not-moved --domain {domain}",
 )
 VOID_WRITES_COPIED = AttentionKind(
