@@ -159,8 +159,8 @@ def _prepare_key(session: Session, *, validate_only: bool) -> None:
 def revoke_controller(session: Session, controller: str, **option_values: Any) -> None:
     """Revoke a downstream controller's signing keys and event streams.
 
-    All controllers treat its subsequent events as invalid. The revoked controller can resume as a new incarnation once
-    it is granted a new key. Only the master-of-record of its parent domain can revoke it.
+    All controllers treat its subsequent events as invalid. The revoked controller must be replaced on a clean
+    host. Only the master-of-record of its parent domain can revoke it.
 
     \b
     souverixctl federation revoke-controller edge-zone-a1-control --reason "host taken over" --void-since 6h
