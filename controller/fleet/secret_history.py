@@ -19,8 +19,22 @@ from controller.fleet.declared_secrets import (
 from controller.fleet.secret_keys import compute_revocation_digest, find_unexposed_key_names
 from controller.fleet.state_view import get_resource_name
 from controller.fleet.twin.node import find_node
-from federation.events.aspects import DESIRED_STATE, SECRETS_ADDED
-from federation.events.identifiers import Key
+from federation.events.aspects import (
+    DESIRED_STATE,
+    EXISTENCE,
+    JOB,
+    PLACEMENT,
+    POLICY,
+    POLICY_HISTORY,
+    POLICY_REVISION,
+    RETIREMENT,
+    ROLLOUT_MARKS,
+    SECRET_KEY,
+    SECRETS_ADDED,
+    SITE_CLEARANCE,
+    STREAM_SEALED,
+)
+from federation.events.identifiers import Aspect, Key
 from federation.state.scan import StateScan
 from federation.state.state import FederationState
 from souverix.internal.v1.facts_pb2 import CommandFact, SecretsAdded
@@ -34,6 +48,23 @@ from souverix.v1.job_pb2 import JobSpec
 from souverix.v1.node_pb2 import DesiredState
 from souverix.v1.policy_pb2 import PolicySpec
 from souverix.v1.secret_pb2 import Secret
+
+#: The aspects on which a `SecretScan` depends, besides the domain tree and signing keys.
+SCANNED_ASPECTS: tuple[Aspect, ...] = (
+    DESIRED_STATE,
+    EXISTENCE,
+    JOB,
+    PLACEMENT,
+    POLICY,
+    POLICY_HISTORY,
+    POLICY_REVISION,
+    RETIREMENT,
+    ROLLOUT_MARKS,
+    SECRET_KEY,
+    SECRETS_ADDED,
+    SITE_CLEARANCE,
+    STREAM_SEALED,
+)
 
 #: A secret's field, ID and key name.
 _Value = tuple[str, str, str]

@@ -8,6 +8,7 @@ import pytest
 
 from controller.features.attention.conditions import item_id
 from controller.features.attention.feed import SLOW_PROBE_INTERVAL_S
+from controller.fleet.secret_history import SecretScan
 from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import ATTENTION_MARK
 from souverix.v1 import attention_pb2, authority_pb2, domain_pb2
@@ -55,6 +56,8 @@ def test_a_revocation_lists_removed_secrets_until_they_are_acknowledged(fleet: F
     in_use, removed = list_items(fleet)
     assert "till" in in_use.cause
     assert "billing" in removed.cause
+    command = f"set attention {in_use.id} --state acknowledged --reason later"
+    assert "until the problem is fixed" in root.ctl(command, code=None).err
 
     root.ctl(f"set attention {removed.id} --state acknowledged --reason disabled")
     root.ctl("set desired-state till --config app:password=none")
@@ -95,6 +98,23 @@ def test_items_stay_until_the_secrets_are_changed(fleet: Fleet, zone: Controller
 
     theft.revoke(fleet, zone)
     assert list_exposed(root) == {"base", "later", "local"}
+
+
+def test_secrets_are_scanned_again_only_after_a_change(fleet: Fleet, zone: Controller) -> None:
+    write_secret(fleet.root, "create", "global/base")
+    fleet.add_node("edge", fleet.root)
+    theft.revoke(fleet, zone)
+    [item] = list_items(fleet)
+
+    with mock.patch(
+        "controller.features.attention.probes.secrets.SecretScan", wraps=SecretScan
+    ) as scan:
+        assert [each.id for each in list_items(fleet)] == [item.id]
+        scan.assert_not_called()
+
+        fleet.root.ctl("delete policy global/base --yes")
+        assert "were removed" in list_items(fleet)[0].cause
+        scan.assert_called()
 
 
 def test_a_stolen_region_exposes_its_zones_secrets(fleet: Fleet) -> None:

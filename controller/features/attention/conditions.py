@@ -88,6 +88,8 @@ class Condition:
     relay: str = ""
     #: Replaces the subject's ID in the title, for subjects whose ID is meaningless to users.
     about: str = ""
+    #: Whether the item stays until the problem is fixed. It can be snoozed, but not acknowledged.
+    must_be_fixed: bool = False
 
     @property
     def cause(self) -> Cause:

@@ -116,6 +116,8 @@ class AttentionFeed:
             self._named_sources[source] = partial(self._run_probes, source)
         #: For each paused probe, the remaining steps and the conditions found so far.
         self._paused_probes: dict[str, tuple[Iterator[Condition | None], list[Condition]]] = {}
+        #: The slow probes whose inputs have not changed since their last run started.
+        self._unchanged_probes: dict[str, Probe] = {}
         #: Scheduled re-evaluations, with deadlines in milliseconds since the epoch.
         self._requeue_deadlines: DeadlineQueue[str] = DeadlineQueue()
         #: For each node check, the root domains of the subtrees in which it must run again.
@@ -213,6 +215,9 @@ class AttentionFeed:
 
     def _on_commit(self, applied: AppliedCommit) -> None:
         self._sources.add_all(self._evaluator.affected_sources(applied))
+        for source, probe in list(self._unchanged_probes.items()):
+            if applied.authority_changed or applied.select_keys(*probe.inputs):
+                del self._unchanged_probes[source]
         if applied.select_keys(RETIREMENT):
             self._sources.add_all(self.queue.sources())
         for domain, subject, aspect in applied.non_node_keys():
@@ -341,17 +346,29 @@ class AttentionFeed:
         )
 
     def _run_probes(self, source: str, now_ms: int) -> CheckResult | None:
-        """Starts or resumes the probes of a source, and schedules their next run. Returns None if a probe paused."""
+        """Starts or resumes the probes of a source, and schedules their next run.
+
+        Returns None if a probe paused or was skipped.
+        """
         probes = self._probes[source]
+        if probes[0].inputs and source not in self._paused_probes:
+            if source in self._unchanged_probes:
+                self._sources.add(source, SLOW_PROBE_INTERVAL_S)
+                return None
+            self._unchanged_probes[source] = probes[0]
         steps, conditions = self._paused_probes.pop(
             source, (self._iter_probe_steps(probes, now_ms), [])
         )
-        for condition in steps:
-            if condition is None:
-                self._paused_probes[source] = steps, conditions
-                self._sources.add(source, PAUSE_S)
-                return None
-            conditions.append(condition)
+        try:
+            for condition in steps:
+                if condition is None:
+                    self._paused_probes[source] = steps, conditions
+                    self._sources.add(source, PAUSE_S)
+                    return None
+                conditions.append(condition)
+        except Exception:
+            self._unchanged_probes.pop(source, None)  # The retry must not be skipped.
+            raise
         self._sources.add(source, self._compute_probe_interval_s(probes[0].cadence))
         return CheckResult(tuple(conditions))
 

@@ -46,6 +46,8 @@ def applies_to(mark: attention_pb2.AttentionMark, item: QueueItem) -> bool:
     """Returns whether an acknowledgement or snooze still applies to an attention item."""
     if mark.state not in ACTIVE_STATES:
         return False
+    if item.must_be_fixed and mark.state == attention_pb2.ATTENTION_STATE_ACKNOWLEDGED:
+        return False
     if mark.severity and item.severity > mark.severity:
         return False
     if mark.node_count and item.nodes >= REOPEN_GROWTH_FACTOR * mark.node_count:
@@ -106,8 +108,15 @@ def new_mark(
         now_ms: The current time, in milliseconds since the epoch.
 
     Raises:
-        WrongState: If the request reopens an item that has no active mark.
+        WrongState: If the request reopens an item that has no active mark, or acknowledges one that must be fixed.
     """
+    if state == MarkState.ACKNOWLEDGED and item.must_be_fixed:
+        raise WrongState(
+            f"cannot acknowledge attention/{item.id}: it stays until the problem is fixed, but you can snooze it",
+            subject=f"attention/{item.id}",
+            domain=item.domain,
+            next_step=item.next_step,
+        )
     if state == MarkState.OPEN and (
         previous_mark is None or previous_mark.state not in ACTIVE_STATES
     ):

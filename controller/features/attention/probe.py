@@ -12,6 +12,7 @@ from controller.fleet.attention.rules import AttentionLimits
 from controller.fleet.attention.signals import Signals
 from controller.replica.replica import Replica
 from controller.sync.peer_view import PeerView
+from federation.events.identifiers import Aspect
 
 
 class ProbeContext(NamedTuple):
@@ -53,17 +54,21 @@ class Probe(NamedTuple):
 
     leader_only: bool
     cadence: Cadence
+    inputs: Sequence[Aspect]
     run: RunProbe
 
 
 def probe(
-    *, leader_only: bool = False, cadence: Cadence = Cadence.REGULAR
+    *, leader_only: bool = False, cadence: Cadence = Cadence.REGULAR, inputs: Sequence[Aspect] = ()
 ) -> Callable[[RunProbe], Probe]:
     """Declares a probe, which must not block.
 
     A slow probe can yield None to pause. Its previous conditions remain in the queue until it has finished.
+
+    A slow probe that reads only replicated state can list its `inputs`. It is then skipped until one of these aspects
+    or the domain tree has changed.
     """
-    return lambda run: Probe(leader_only, cadence, run)
+    return lambda run: Probe(leader_only, cadence, inputs, run)
 
 
 def quantize_extent(extent: float) -> float:

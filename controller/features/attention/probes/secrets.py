@@ -10,10 +10,11 @@ from collections.abc import Iterator, Sequence
 from controller.features.attention.conditions import AttentionKind, Condition, item_id, read_mark
 from controller.features.attention.probe import Cadence, ProbeContext, probe
 from controller.fleet.attention.rules import Severity
-from controller.fleet.secret_history import SecretScan
+from controller.fleet.secret_history import SCANNED_ASPECTS, SecretScan
 from controller.fleet.secret_keys import compute_revocation_digest, find_unexposed_key_names
 from controller.replica.losses import scan_secrets
 from controller.scheduling.sliced_scan import SLICE_SIZE
+from federation.events.aspects import ATTENTION_MARK
 from souverix.v1 import attention_pb2
 from souverix.v1.secret_pb2 import Secret
 
@@ -57,7 +58,7 @@ def probe_secret_keys(context: ProbeContext) -> Iterator[Condition | None]:
         )
 
 
-@probe(cadence=Cadence.SLOW)
+@probe(cadence=Cadence.SLOW, inputs=(*SCANNED_ASPECTS, ATTENTION_MARK))
 def probe_exposed_secrets(context: ProbeContext) -> Iterator[Condition | None]:
     """Yields up to two conditions per domain: for the exposed secrets that are in use, and for the removed ones."""
     state = context.replica.state
@@ -95,6 +96,7 @@ def _build_exposure_conditions(
             context.now_ms,
             f"a revoked controller could read secret {field[:80]} in {resource[:160]}{others}; {advice}",
             f"souverixctl get secrets --exposed --domain {domain}",
+            must_be_fixed=fields is fields_in_use,
         )
 
     if fields_in_use:
