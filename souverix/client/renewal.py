@@ -193,7 +193,7 @@ class Renewer:
         for _ in range(2):
             before = file.read().anchors.get(server)
             reply = self._call(context, request)
-            if not reply.descendants:
+            if not reply.descendants and not reply.HasField("bundle"):  # No CA has ever changed.
                 break
             with file.update() as pins:
                 after, old_generations = pins.anchors.get(server), pins.get_generations()
@@ -204,6 +204,7 @@ class Renewer:
                         )
                         if path.ByteSize() <= MAX_CA_PATH_BYTES:
                             pins.learn((*after.cas, *cas))
+                    pins.unpin_superseded_keys(tuple(ca.domain for ca in after.cas))
                     return reply.bundle, pins.get_generations() != old_generations
         return reply.bundle, False
 

@@ -88,7 +88,7 @@ def verify_server(
     if (
         previous is not None
         and anchor.server_name not in (_strip_nodes_label(name), previous.server_name)
-        and anchor.cas[-1].key != previous.cas[-1].key
+        and not _is_site_move(previous, anchor, name, pins)
     ):
         raise CertificateRejected(
             Reason.OUT_OF_SCOPE,
@@ -97,6 +97,19 @@ def verify_server(
         )
     pins.require(anchor.cas)
     return anchor
+
+
+def _is_site_move(previous: Anchor, anchor: Anchor, name: str, pins: CaPins) -> bool:
+    """Returns whether the server at `name` may have taken its CA key to another domain.
+
+    A thief would fake a move, because replacing the stolen CA does not supersede the other domain's pin.
+    """
+    return (
+        anchor.cas[-1].key == previous.cas[-1].key
+        and pins.accepts(previous.cas)
+        and previous.server_name != _strip_nodes_label(name.lower())
+        and not anchor.server_name.endswith(f".{previous.server_name}")
+    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -88,6 +88,19 @@ class CaPins:
                 "so its holder may be a stolen controller",
             )
 
+    def unpin_superseded_keys(self, subtree: DomainPath) -> None:
+        """Forgets the keys downstream of `subtree` that were last certified under an ancestor's former generation.
+
+        Call this after learning the subtree's genuine CAs. Any other such key may belong to the ancestor's thief.
+        """
+        with self._lock:
+            for path, pin in self.domains.items():
+                ancestors = (self.domains.get(path[:end]) for end in range(len(subtree), len(path)))
+                if path[: len(subtree)] == subtree and any(
+                    ancestor and pin.generations < ancestor.generations for ancestor in ancestors
+                ):
+                    self.domains[path] = pin._replace(key="")
+
     def merge(self, other: CaPins) -> None:
         """Adopts the pins of `other` that have higher generations."""
         with self._lock:

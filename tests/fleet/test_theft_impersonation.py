@@ -143,3 +143,43 @@ def test_a_manually_signed_ca_needs_the_right_generation(fleet: Fleet) -> None:
             result = root.ctl("pki rotation sign global --certificate", out, code=None)
             assert ("wrong CA generation" in result.err) if generation == wrong else not result.code
         request.unlink()
+
+
+def test_users_reject_a_revoked_region_before_it_is_replaced(fleet: Fleet) -> None:
+    region = fleet.add_controller("region", level="regional")
+    zone, bob = fleet.add_controller("zone", region), fleet.add_user("bob", "viewer")
+    fleet.advance(seconds=3)
+    region.ctl("get policies", user=bob)
+    theft.revoke(fleet, region)
+
+    fleet.root.ctl("auth renew", user=bob)
+
+    assert REPLACED in region.ctl("get policies", user=bob, code=None).err
+    zone.ctl("get policies", user=bob)
+    theft.rebuild(fleet, region)
+    for controller in (region, zone):
+        controller.ctl("get policies", user=bob)
+
+
+def test_users_stop_trusting_a_domain_that_the_thief_created(fleet: Fleet) -> None:
+    region = fleet.add_controller("region", level="regional")
+    bob, since = fleet.add_user("bob", "viewer"), theft.mark_time(fleet)
+    planted = fleet.add_controller("planted", region)
+    planted.ctl("get policies", user=bob)
+    theft.revoke(fleet, region, since)
+    theft.rebuild(fleet, region)
+
+    fleet.root.ctl("auth renew", user=bob)
+
+    assert REPLACED in planted.ctl("get policies", user=bob, code=None).err
+
+
+def test_users_reject_a_stolen_zone_that_was_retired(fleet: Fleet, zone: Controller) -> None:
+    bob = fleet.add_user("bob", "viewer")
+    fleet.partition(zone)
+    theft.revoke(fleet, zone)
+    fleet.root.ctl("federation retire zone --reason stolen --force --yes")
+
+    fleet.root.ctl("auth renew", user=bob)
+
+    assert REPLACED in zone.ctl("get policies", user=bob, code=None).err

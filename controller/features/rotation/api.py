@@ -224,7 +224,8 @@ class RotationService(ServicePart):
         if self._authenticator is None:
             return reply
         own_ca = self._credentials().ca_chain[0]
-        for domain in self._state.authority.list_subtree(self._own_domain):
+        tree = self._state.authority
+        for domain in (*tree.list_subtree(self._own_domain), *tree.retired):
             await asyncio.sleep(0)
             if (
                 has_rotated(self._state, domain)

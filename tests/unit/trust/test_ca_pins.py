@@ -4,10 +4,11 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from souverix.trust.anchors import get_ca_refs
-from souverix.trust.ca import IssuingCa, new_root
+from souverix.trust.anchors import build_anchor, get_ca_refs, verify_server
+from souverix.trust.ca import IssuingCa, ServerNames, new_root
 from souverix.trust.ca_pins import CaPins, CaRef
 from souverix.trust.certificates import to_der
+from souverix.trust.errors import CertificateRejected
 from souverix.trust.files import Credentials
 from souverix.trust.generations import MAX_GENERATION, get_generation, next_generation
 from souverix.trust.identity import Kind
@@ -17,7 +18,7 @@ from souverix.trust.succession import apply_trust_bundle
 from souverix.v1.trust_pb2 import TrustBundle
 from tests.certificates import authority_below
 
-NOW = datetime(2030, 1, 1, tzinfo=UTC)
+NOW = datetime.now(UTC).replace(microsecond=0)
 ROOT = new_root(new_tls_key(), "fleet.example", "global", NOW)
 STOLEN, REBUILT = (authority_below(ROOT, "global", NOW, generation) for generation in (1, 2))
 
@@ -87,3 +88,37 @@ def test_a_trust_bundle_cannot_lower_the_holders_generations() -> None:
     for cas in ((signed_again, REBUILT.certificate), zone.intermediates):
         credentials = apply_trust_bundle(credentials, TrustBundle(authorities=map(to_der, cas)))
         assert credentials.generations == (2, 0)
+
+
+ZONE = authority_below(REBUILT, "zone", NOW)
+ZONE_NAME, ZONE_ADDRESS = "zone.global.fleet.example", "192.0.2.7"
+
+
+def answer_as_another_domain(parent: IssuingCa, name: str, pins: CaPins) -> None:
+    """Verifies a server that answers in place of `ZONE`, with the same CA key, as a new child of `parent`."""
+    certificate = parent.issue_ca(ZONE.key.public_key(), "alias", NOW, permit_dns=[ZONE_NAME])
+    ca = IssuingCa(ZONE.key, (certificate, *parent.certificates))
+    servers = ServerNames([ZONE_NAME], [ZONE_ADDRESS])
+    leaf = ca.issue(new_tls_key().public_key(), Kind.CONTROLLER, "alias", NOW, servers=servers)
+    chain = [to_der(each) for each in (leaf, *ca.intermediates)]
+    verify_server(chain, ROOT.certificates, name, pins, build_anchor(ZONE.certificates))
+
+
+@pytest.mark.parametrize(
+    ("parent", "name"), [(ZONE, ZONE_ADDRESS), (ZONE, ZONE_NAME), (REBUILT, ZONE_NAME)]
+)
+def test_a_thief_cannot_escape_its_replacement_by_faking_a_site_move(
+    parent: IssuingCa, name: str
+) -> None:
+    with pytest.raises(CertificateRejected, match="was the controller"):
+        answer_as_another_domain(parent, name, CaPins())
+
+
+def test_an_address_follows_a_ca_key_to_another_domain_until_the_ca_is_replaced() -> None:
+    pins = CaPins()
+    answer_as_another_domain(REBUILT, ZONE_ADDRESS, pins)
+
+    pins.learn(get_ca_refs(authority_below(REBUILT, "zone", NOW, 1).certificates))
+
+    with pytest.raises(CertificateRejected, match="was the controller"):
+        answer_as_another_domain(REBUILT, ZONE_ADDRESS, pins)
