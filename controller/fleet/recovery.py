@@ -315,8 +315,11 @@ def _has_caught_up(state: FederationState, domain: str) -> bool:
     def is_applied(writer: CatchUpTarget.WriterPositions) -> bool:
         origin = Origin(writer.controller, writer.incarnation)
         for stream_domain, sequence in zip(writer.domains, writer.sequences, strict=False):
-            stream = state.streams.get(StreamId(stream_domain, origin, Lane.CONTROL))
-            if stream is None or stream.applied < sequence:
+            stream = StreamId(stream_domain, origin, Lane.CONTROL)
+            applied = state.streams[stream].applied if stream in state.streams else 0
+            # A revocation that the parent did not know yet may have voided the rest.
+            limit = state.limit(stream)
+            if applied < (min(sequence, limit.last) if limit else sequence):
                 return False
         return True
 

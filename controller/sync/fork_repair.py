@@ -7,6 +7,7 @@ performs its I/O: it reads the log, exchanges frames with the peer, and commits 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Generator
 from functools import partial
 from typing import Any
@@ -61,6 +62,7 @@ class StreamComparison:
             peer,
             effect.positions,
             peer_is_parent=self._session.peer_role is PeerRole.PARENT,
+            wall_ms=time.time_ns() // 1_000_000,
         )
         outcome: fork_search.ForkResult = await self._run_search(search)
         if outcome.lost_incarnation:

@@ -65,6 +65,11 @@ def get_restore_number(incarnation: str) -> str:
     return incarnation.partition("-")[2]
 
 
+def get_restore_time_ms(incarnation: str) -> int:
+    """Returns the time in an incarnation's restore number, in milliseconds since the epoch, or 0 if it has none."""
+    return _parse(incarnation)[1] >> _RANDOM_BITS
+
+
 def is_restored(incarnation: str) -> bool:
     """Returns whether an incarnation was started by a restore or a repair, rather than by a key grant."""
     return "-" in incarnation

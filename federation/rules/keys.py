@@ -48,8 +48,8 @@ class _Retirement(NamedTuple):
     time_ms: int
     #: The last event that the key may sign, by stream digest.
     ends: dict[bytes, int]
-    #: The incarnations in which the key was retired.
-    incarnations: set[str]
+    #: The same, separately for each incarnation in which the key was retired.
+    incarnations: dict[str, dict[bytes, int]]
 
 
 class KeyRing:
@@ -113,10 +113,11 @@ class KeyRing:
         """Limits a key to its final positions. Further records only raise them, so their order does not matter."""
         by_domain = self._retirements.setdefault((record.controller, record.key_id), {})
         time_ms, ends, incarnations = by_domain.get(record.domain) or _Retirement(
-            record.time_ms, {}, set()
+            record.time_ms, {}, {}
         )
-        incarnations.add(record.incarnation)
+        recorded_ends = incarnations.setdefault(record.incarnation, {})
         for digest, sequence in zip(record.stream_digests, record.last_sequences, strict=False):
+            recorded_ends[digest] = max(sequence, recorded_ends.get(digest, 0))
             if sequence > ends.get(digest, 0):
                 ends[digest] = sequence
                 self.raised_end_count += record.domain in by_domain
@@ -206,6 +207,16 @@ class KeyRing:
         """Returns the sorted incarnations in which the controller of `domain` has retired a key."""
         retirement = self._retirements.get((controller, key_id), {}).get(domain)
         return sorted(retirement.incarnations) if retirement else []
+
+    def exceeds_latest_retirement(
+        self, stream: StreamId, domain: str, sequence: int, key_id: str
+    ) -> bool:
+        """Returns whether the last incarnation that has retired a key in `domain` left out an event."""
+        retirement = self._retirements.get((stream.origin.controller, key_id), {}).get(domain)
+        if retirement is None:
+            return False
+        ends = retirement.incarnations[max(retirement.incarnations)]
+        return sequence > ends.get(compute_stream_digest(stream), 0)
 
     def get_retire_time_ms(self, controller: str, domain: str, key_id: str) -> int | None:
         """Returns when the controller of `domain` retired a key, in milliseconds since the epoch, or None."""

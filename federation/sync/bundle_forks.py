@@ -200,10 +200,10 @@ class BundleForkDetector:
         ):
             fork.size_bytes += run.ByteSize()
 
-    def compare(self) -> Generator[int | event_pb2.Run, Any, ForkResult]:
+    def compare(self, wall_ms: int = 0) -> Generator[int | event_pb2.Run, Any, ForkResult]:
         """Finds the forks between the bundle and the local log, and decides which side must truncate.
 
-        Raises `PeerError` if the peer's events cannot be verified.
+        `wall_ms` is passed to `fork_search.compare`. Raises `PeerError` if the peer's events cannot be verified.
         """
         forks = {stream: fork for stream, fork in self._versions.items() if fork and fork.runs}
         ends = [
@@ -216,6 +216,7 @@ class BundleForkDetector:
             self._scope.peer,
             ends,
             peer_is_parent=self._peer_is_parent,
+            wall_ms=wall_ms,
         )
         reply: Any = None
         try:

@@ -46,6 +46,7 @@ from federation.events.identifiers import StreamId
 from federation.rules.keys import KEY_SUPERSEDED
 from federation.rules.restrictions import StreamLimit
 from federation.rules.stream_index import StreamIndex
+from federation.state.late_returns import may_child_return
 from federation.state.state import FederationState
 from federation.writes.receipt import can_vouch_for, trim_run, validate_run
 from souverix.internal.v1 import event_pb2, sync_pb2
@@ -263,6 +264,7 @@ def compare(
     positions: Iterable[PeerPosition],
     *,
     peer_is_parent: bool,
+    wall_ms: int = 0,
 ) -> PeerQuery[ForkResult]:
     """Finds the forks between the local log and a peer's log, and decides which side must truncate.
 
@@ -281,6 +283,7 @@ def compare(
         peer: The peer's controller ID.
         positions: The peer's positions in revoked streams and in the streams selected by `resolves_forks`.
         peer_is_parent: True if the peer is the parent, and false if it is a child.
+        wall_ms: The current time. If set, the exception in `federation.state.late_returns` can apply to retired keys.
 
     Raises:
         PeerError: If the peer sends an invalid response or invalid signatures.
@@ -304,6 +307,7 @@ def compare(
             position: key_id
             for position, key_id in verified_keys.items()
             if state.keys.is_replaced(position.stream, key_id, state.authority)
+            and not may_child_return(state, incarnation, position.stream.origin, key_id, wall_ms)
         }
     result.lost_incarnation = max(
         (

@@ -22,6 +22,7 @@ from dataclasses import dataclass
 
 from federation.events.identifiers import Lane, StreamId
 from federation.rules.authority import AuthorityTable
+from federation.rules.keys import KEY_SUPERSEDED
 from federation.rules.streams import StreamState
 from federation.state.data_policy import OBSERVATIONS, restricting_domain
 from federation.state.name_collisions import is_blocked_by_collision, is_declined
@@ -63,7 +64,23 @@ class LinkScope:
 
     def get_branch(self) -> Collection[str]:
         """Returns the child's domain with its ancestors and descendants. No other domain is replicated on this link."""
-        return self.table.get_branch(self.child_domain)
+        branch = self.table.get_branch(self.child_domain)
+        stuck = self.state.blocked & self.state.quarantined
+        undeclared = {stream.domain for stream in stuck if self._is_missed_declaration(stream)}
+        return (*branch, *sorted(undeclared)) if undeclared else branch
+
+    def _is_missed_declaration(self, stream: StreamId) -> bool:
+        """Returns whether a stream's domain is not in the tree because a downstream key retirement has missed it.
+
+        The stream must return to its restored writer, which then raises the key's final positions.
+        """
+        return (
+            stream in self.state.quarantined
+            and self.peer_role is PeerRole.CHILD
+            and self.state.streams[stream].quarantine_reason == KEY_SUPERSEDED
+            and self.table.get_path(stream.domain) is None
+            and self._is_in_child_subtree(stream.origin.controller)
+        )
 
     def get_shared_streams(self) -> dict[StreamId, StreamState]:
         """Returns the streams of the domains that are replicated on this link in either direction."""
@@ -100,6 +117,8 @@ class LinkScope:
             return False
         if is_declined(self.state, self.child_domain, stream.domain):
             return False
+        if self._is_missed_declaration(stream):
+            return True
         if stream.origin.controller == self.peer:
             return self.is_shared(stream.domain)
         if self.peer_role is PeerRole.PARENT:

@@ -6,7 +6,7 @@
 3. When the grant arrives, the controller switches to the new key and destroys the old one.
 4. It writes a `KeyRetirement` with the old key's final position in each stream. Peers accept nothing beyond those.
 
-Invariant: a retirement covers every event in its writer's log that the old key has signed. Step 4 is derived from the
+Invariant: the latest retirement covers all events in its writer's log that the old key signed. Step 4 depends on the
 state, so any leader can perform it, and repeats it if the invariant no longer holds. For example, a controller that is
 restored from an earlier backup signs with the old key until it learns of the change. Once it has a valid key again, a
 second retirement covers those events.
@@ -46,7 +46,7 @@ def find_key_to_retire(
         if incarnations and old_key_id in _find_blocking_keys(state, identity, incarnations[-1]):
             return old_key_id
     for stream in state.stream_directory.list_written_by(controller):
-        if overrun_keys := replaced & _find_overrun_keys(state, stream):
+        if overrun_keys := replaced & _find_overrun_keys(state, stream, domain):
             return min(overrun_keys)
     return ""
 
@@ -102,12 +102,15 @@ def write_planned_genesis(proposal: Proposal, genesis: Genesis, principal: str) 
     proposal.close()
 
 
-def _find_overrun_keys(state: FederationState, stream: StreamId) -> set[str]:
-    """Returns the retired keys that have signed events of `stream` beyond their final positions."""
+def _find_overrun_keys(state: FederationState, stream: StreamId, domain: str) -> set[str]:
+    """Returns the retired keys that have signed events of `stream` beyond their latest final positions.
+
+    An earlier incarnation's record does not suffice, because it can be behind events that the latest one keeps out.
+    """
     return {
         key_id
         for key_id, sequence in state.streams[stream].find_key_ends().items()
-        if state.keys.is_retired_before(stream, stream.domain, sequence, key_id, state.authority)
+        if state.keys.exceeds_latest_retirement(stream, domain, sequence, key_id)
     }
 
 

@@ -521,7 +521,7 @@ class Proposal:
         stream = stream_from_message(run.stream)
         previous_head, head = self._heads.get(stream), self.stream_head(stream)
         receipt, run, reason, writes, verified = check_received_run(
-            peer, self._origin, stream, run, head, self.state, verification
+            peer, self._origin, stream, run, head, self.state, verification, self.wall_ms
         )
         if receipt is Receipt.QUARANTINED:
             self._store_evidence(peer, run, reason)

@@ -20,6 +20,7 @@ from federation.rules.acceptance import is_genesis_run
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED
 from federation.rules.restrictions import STREAM_SEALED
 from federation.rules.streams import ReceivedRun
+from federation.state.late_returns import may_child_return
 from federation.state.state import FederationState
 from federation.writes.run_verification import RunVerification, verify_run
 from souverix.internal.v1 import event_pb2
@@ -94,6 +95,7 @@ def check_received_run(
     head: StreamHead,
     state: FederationState,
     verification: RunVerification | None,
+    wall_ms: int,
 ) -> RunDecision:
     """Checks the sequence numbers, hash chain and seal of a received run.
 
@@ -105,6 +107,7 @@ def check_received_run(
         head: The stream's local position.
         state: The local state.
         verification: An earlier verification of the run, which is reused if it still applies.
+        wall_ms: The current time.
 
     Raises:
         InvalidWrite: If the run is malformed or too large.
@@ -153,12 +156,11 @@ def check_received_run(
     if verification.writes is None:
         return RunDecision(Receipt.QUARANTINED, run, "UNDECODABLE")
     rejection_reason = _permanent_rejection_reason(stream, run, state)
-    # After a restore, this controller may have retired a key too early. It raises the final positions for events that
-    # its parent returns, because the parent could grant itself a key anyway.
-    is_returned = (
-        rejection_reason == KEY_SUPERSEDED
-        and is_own_stream
-        and peer in state.authority.list_upstream_controllers(state.controller)
+    if is_own_stream and not rejection_reason and _is_undeclared_overrun(stream, run.seal, state):
+        rejection_reason = KEY_SUPERSEDED
+    is_returned = rejection_reason == KEY_SUPERSEDED and (
+        _may_outlive_retirement(peer, stream, run.seal.key_id, state)
+        or may_child_return(state, writer.incarnation, stream.origin, run.seal.key_id, wall_ms)
     )
     if rejection_reason and not is_returned:
         return RunDecision(Receipt.QUARANTINED, run, rejection_reason)
@@ -179,6 +181,32 @@ def check_received_run(
 def is_stream_full(state: FederationState, stream: StreamId) -> bool:
     """Returns whether a blocked stream has reached its limit of unapplied events."""
     return stream in state.blocked and state.streams[stream].waiting_bytes >= MAX_UNAPPLIED_BYTES
+
+
+def _is_undeclared_overrun(stream: StreamId, seal: event_pb2.Seal, state: FederationState) -> bool:
+    """Returns whether a retired key has signed beyond its final position in a domain that is not in the tree."""
+    keys, tree = state.keys, state.authority
+    return tree.get_path(stream.domain) is None and keys.is_retired_before(
+        stream, keys.find_domain(stream.origin.controller) or "", seal.sequence, seal.key_id, tree
+    )
+
+
+def _may_outlive_retirement(
+    peer: str, stream: StreamId, key_id: str, state: FederationState
+) -> bool:
+    """Returns whether to store a run beyond its key's final position, which a restored writer may have set too low.
+
+    An upstream controller's copy is relayed, unapplied, to the writer, which raises the final position. That
+    controller could grant itself a key anyway. In a revoked stream, the revocation's chain hash decides instead.
+    """
+    if state.limit(stream) is not None:
+        return can_vouch_for(peer, stream, state)
+    keys, tree, writer = state.keys, state.authority, stream.origin.controller
+    return (
+        peer in tree.list_upstream_controllers(state.controller)
+        and peer in tree.list_upstream_controllers(writer)
+        and not keys.is_revoked(writer, keys.find_domain(writer) or "", key_id, tree)
+    )
 
 
 def _exceeds_grant(origin: Origin, state: FederationState, *, verified: bool) -> bool:

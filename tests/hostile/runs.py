@@ -137,7 +137,7 @@ class Runs:
         state, stream = self._state, stream_from_message(run.stream)
         head = StreamHead(state.received(stream), state.chain_hash(stream))
         return check_received_run(
-            self._peer, self._identity.origin, stream, run, head, state, None
+            self._peer, self._identity.origin, stream, run, head, state, None, wall_ms=0
         ).reason
 
     def is_genuine(self, original: bytes) -> bool:

@@ -276,7 +276,7 @@ def _import(at: Replica, bundle: Bundle) -> Generator[list[Decide], list[Any], s
 def _repair(
     at: Replica, forks: BundleForkDetector, peer: str
 ) -> Generator[list[Decide], list[Any], str]:
-    search = forks.compare()
+    search = forks.compare(at.controller.wall_ms())
     result = at.search(search)
     while isinstance(result, event_pb2.Run):
         [offset] = yield [partial(adopt, run=result, peer=peer)]

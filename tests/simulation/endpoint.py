@@ -202,6 +202,7 @@ class Endpoint:
                     self.session.peer,
                     effect.positions,
                     peer_is_parent=self.role is PeerRole.PARENT,
+                    wall_ms=own.wall_ms(),
                 )
                 self._compare(None)
             elif isinstance(effect, Deliver):

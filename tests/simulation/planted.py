@@ -225,8 +225,8 @@ def _refuse_other_versions(original: Callable[..., Any]) -> Callable[..., Any]:
 def _leave_old_versions(original: Callable[..., Any]) -> Callable[..., Any]:
     """Returns replaced versions of a stream from a child, if the child is faster than the parent."""
 
-    def compare(*arguments: Any, peer_is_parent: bool) -> Any:
-        found = yield from original(*arguments, peer_is_parent=peer_is_parent)
+    def compare(*arguments: Any, peer_is_parent: bool, wall_ms: int) -> Any:
+        found = yield from original(*arguments, peer_is_parent=peer_is_parent, wall_ms=wall_ms)
         if peer_is_parent:
             found.adopted_offset = None
         else:

@@ -7,6 +7,7 @@ from unittest import mock
 
 import pytest
 
+from controller.fleet.recovery import is_recovering
 from controller.fleet.state_view import find_node_placement
 from federation.events.aspects import EXISTENCE, NODE_SPEC, PLACEMENT, POLICY, STREAM_SEALED
 from federation.events.identifiers import Key
@@ -121,6 +122,64 @@ class Story:
         Faults(self.fleet).heal()
         follow_attention_items(self.fleet, partial(come_to_rest, self.fleet.world, self.fleet))
         invariants.check(self.fleet)
+
+
+@pytest.mark.parametrize("air_gapped", [(), (1, 2)])
+def test_a_key_change_keeps_lost_events_that_only_the_root_has(air_gapped: tuple[int, ...]) -> None:
+    story = Story(*air_gapped)
+    region, zone = story.region, story.zone
+    story.back_up(region, zone)
+    story.rename_node(zone, "lost")
+    story.declare(zone, "rack", zone.domain)
+    story.disconnect(region)
+    story.roll_back(region, zone)
+    story.submit(region, partial(grant_key, child=zone))
+
+    story.recover()
+
+    for each in story.fleet.controllers:
+        assert story.list_names(each, zone.domain) == {"lost"}
+        assert "rack" in leader_of(each).state.authority.records
+
+
+@pytest.mark.parametrize("air_gapped", [(), (1, 2)])
+def test_a_key_change_keeps_lost_events_that_only_a_child_has(air_gapped: tuple[int, ...]) -> None:
+    story = Story(*air_gapped)
+    region, backups = story.region, story.fleet.backups
+    backup = backups.take(region)
+    story.disconnect(region)
+    story.rename_node(region, "lost")
+    story.disconnect(story.zone)
+    backups.restore(region, backup, is_announced=True)
+    story.reconnect(region)
+    story.submit(story.root, partial(grant_key, child=region))
+    keys = leader_of(story.root).state.keys
+    assert keys.is_retired(region.name, region.domain, region.signers[0].key_id)
+
+    story.recover()
+
+    assert story.list_names(story.root, region.domain) == {"lost"}
+
+
+def test_a_recovery_does_not_wait_for_events_that_were_voided_since_its_target() -> None:
+    story = Story()
+    region, backups = story.region, story.fleet.backups
+    backup = backups.take(region)
+    story.declare(story.zone, "rack", story.zone.domain)
+    story.disconnect(region, story.zone)
+    backups.restore(region, backup, is_announced=True)
+    story.wait()
+    story.replace(region, story.zone, voids_all=True)
+    leader, parent = leader_of(region), leader_of(story.root)
+    # The root answers the restore record before it has received the revocation.
+    for commit in leader.commits(backup.end, 1):
+        for run in commit.runs:
+            parent.submit(partial(Proposal.receive, peer=region.name, run=run), lambda *_: None)
+    story.wait()
+
+    story.reconnect(region)
+
+    assert not is_recovering(leader_of(region).state, leader_of(region).identity)
 
 
 def test_an_air_gapped_parent_returns_a_fork_that_its_child_has_since_dropped() -> None:

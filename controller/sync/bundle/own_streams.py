@@ -21,6 +21,7 @@ import grpc
 
 from controller.errors.exceptions import JournalClosed, ServiceError, WriteOutcomeUnknown
 from controller.replica.replica import Replica
+from controller.sync.driver import wall_ms
 from controller.sync.log_search import search_log
 from federation.errors import PeerError
 from federation.events.identifiers import StreamId
@@ -44,7 +45,7 @@ async def repair_forks(replica: Replica, fork_detector: BundleForkDetector, peer
 
     Raises `ServiceError` if the peer's events cannot be verified, or if the bundle must be imported again.
     """
-    search = fork_detector.compare()
+    search = fork_detector.compare(wall_ms())
     reply: Any = None
     try:
         while True:

@@ -15,6 +15,7 @@ from federation.events.chain import chain_start, extend_chain, seal
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.rules.keys import KEY_SUPERSEDED
+from federation.state.late_returns import RETURN_PERIOD_MS
 from federation.sync.fork_search import PeerPosition, compare
 from federation.writes.key_change import needs_new_incarnation
 from federation.writes.proposal import Proposal
@@ -311,7 +312,7 @@ def test_a_child_cannot_replace_its_parents_stream_with_a_replaced_key(
     )
 
 
-def test_only_the_parent_can_return_events_that_a_retirement_has_missed(
+def test_only_the_parent_can_return_missed_events_long_after_a_restore(
     root: MemoryController, region: MemoryController
 ) -> None:
     zone = controller_below(region, "zone-control", "zone")
@@ -321,6 +322,7 @@ def test_only_the_parent_can_return_events_that_a_retirement_has_missed(
     root.receive_from(region)
     region.set_back(backup)
     region.go_on_after("1")
+    region.now_ms += RETURN_PERIOD_MS
     region.change_key(root)
 
     assert region.submit(lambda p: p.receive(zone.name, lost)) is Receipt.QUARANTINED
@@ -384,3 +386,41 @@ def test_a_retirement_that_peers_cannot_reach_is_repeated_in_a_new_incarnation(
             root.receive(region.name, run)
 
     assert receipt(root, restored) is Receipt.ACCEPTED
+
+
+@pytest.mark.parametrize("domain", ["region-a", "undeclared"])
+def test_a_restore_does_not_revive_a_key_that_was_retired_long_ago(
+    root: MemoryController, region: MemoryController, domain: str
+) -> None:
+    region.write_policy("region-a", "v1")
+    run = forged(region, region.signer, "forged", first=1)
+    run.stream.domain, run.stream.incarnation = domain, "1-1"
+    stream = stream_from_message(run.stream)
+    run.seal.CopyFrom(seal(region.signer, stream, 1, extend_chain(chain_start(stream), run.events)))
+    region.change_key(root)
+    region.now_ms += RETURN_PERIOD_MS
+    region.go_on_after("1-1")
+
+    assert receipt(region, run) is Receipt.QUARANTINED
+
+
+def test_a_retirement_is_repeated_if_it_keeps_out_an_earlier_one(
+    root: MemoryController, region: MemoryController
+) -> None:
+    backup = len(region.commits)
+    region.write_policy("region-a", "lost")
+    region.change_key(root)
+    lost = own_runs(region)
+    region.set_back(backup)
+    region.go_on_after("1")
+    region.receive_from(root)
+    region.retire_keys()
+    root.receive_from(region)
+    assert receipt(root, lost[0]) is Receipt.QUARANTINED
+
+    for run in lost:
+        region.receive("zone-control", run)
+    region.retire_keys()
+    root.receive(region.name, own_runs(region)[-1])
+
+    assert receipt(root, lost[0]) is Receipt.ACCEPTED
