@@ -252,7 +252,9 @@ def _import(at: Replica, bundle: Bundle) -> Generator[list[Decide], list[Any], s
         if status is RunStatus.ROLLBACK:
             forks.record_mismatch(stream_from_message(run.stream))
         elif status in (RunStatus.FORGED, RunStatus.OUT_OF_SCOPE):
-            _require_success(status.value)
+            if sender in sender.fleet.controllers:  # Only a thief's bundle may have such runs.
+                _require_success(status.value)
+            return status.value
     if error := (yield from _repair(at, forks, sender.name)):
         return error
     skipped, resend_after = forks.skipped, forks.resend_after

@@ -17,6 +17,7 @@ from tests.simulation.disasters.play import play_disaster
 from tests.simulation.history import Figures
 from tests.simulation.mix import SHARES
 from tests.simulation.run import simulate, simulate_rollouts
+from tests.simulation.theft.play import EXCLUDED_KINDS, play_theft
 
 #: Maximum number of worker processes. The smallest machine has two cores.
 MAX_WORKERS = 2
@@ -38,10 +39,15 @@ SCENARIOS: dict[str, Callable[..., Figures]] = {
     "faults": simulate,
     "rollouts": simulate_rollouts,
     "disasters": play_disaster,
+    "theft": play_theft,
 }
 
 #: The fault kinds that a scenario does not combine with the others, and leaves out of its table of pairs.
-SEPARATE_KINDS = {"rollouts": {"retirement", "move"}, "disasters": {"move"}}
+SEPARATE_KINDS = {
+    "rollouts": {"retirement", "move"},
+    "disasters": {"move"},
+    "theft": EXCLUDED_KINDS,
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +115,8 @@ class Summary:
             f"dropped={figures.dropped} removed={figures.removed} "
             f"clashes={figures.clashes} retirements={figures.retirements} "
             f"moves={figures.moves} rollouts={figures.rollouts} reinstated={figures.reinstated} "
-            f"admissions={figures.admissions} bundles={figures.bundles} failures={len(self.failures)}"
+            f"admissions={figures.admissions} bundles={figures.bundles} attacks={figures.attacks} "
+            f"failures={len(self.failures)}"
         )
 
 

@@ -30,7 +30,13 @@ from federation.writes.pending_records import (
     pending_confirmations,
     write_confirmations,
 )
-from federation.writes.placement import find_lost_arrival, find_partial_moves, finish_partial_moves
+from federation.writes.placement import (
+    copy_late_writes,
+    find_late_writes,
+    find_lost_arrival,
+    find_partial_moves,
+    finish_partial_moves,
+)
 from federation.writes.proposal import Proposal
 from federation.writes.repair import reappend_masked
 from federation.writes.signing_blocked import blocked_reason
@@ -41,6 +47,7 @@ from federation.writes.transfers import (
     release_key,
 )
 from souverix.v1 import authority_pb2, domain_pb2
+from tests.simulation.theft.record import MOVED_NODE
 
 if TYPE_CHECKING:
     from tests.simulation.fleet import Controller
@@ -86,6 +93,8 @@ def perform(replica: Replica, applied: AppliedCommit | None) -> None:
         replica.submit(partial(repeat_lost_arrival, subject="nodes/twin"), _ignore)
     if _find_key_to_retire(replica):
         replica.later(0, _retire_key, replica)
+    if find_late_writes(state, state.controller, MOVED_NODE):
+        replica.submit(_copy_late_writes, _ignore)
     replica.controller.fleet.reconcile(replica, applied)
 
 
@@ -113,6 +122,11 @@ def _retire_key(replica: Replica) -> None:
         replica.forgot(replica.identity.incarnation)
     else:
         replica.submit(write, _ignore)
+
+
+def _copy_late_writes(proposal: Proposal) -> None:
+    if copy_late_writes(proposal, MOVED_NODE):
+        proposal.close()
 
 
 def look_at_clocks(replica: Replica) -> None:

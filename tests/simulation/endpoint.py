@@ -299,9 +299,11 @@ class Endpoint:
         self.replica.submit(receive, answer)
 
     def _may_be_refused(self, stream: StreamId, run: event_pb2.Run) -> bool:
-        """Returns whether a run may be refused: a revocation has closed its stream, or it arrives on a detour,
-        under a key that is not known here yet.
+        """Returns whether a run may be refused: a revocation has closed its stream, a thief has written to it,
+        or it arrives on a detour, under a key that is not known here yet.
         """
+        if stream in self.replica.controller.fleet.history.theft.streams:
+            return True
         state = self.replica.state
         limit = state.limit(stream)
         if limit is not None and run.seal.sequence > limit.last:

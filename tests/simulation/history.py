@@ -17,6 +17,7 @@ from federation.state.state import FederationState
 from federation.writes.proposal import BuiltCommit
 from souverix.internal.v1 import event_pb2
 from tests.simulation.digests import SeenDigests
+from tests.simulation.theft.record import TheftRecord
 from tests.simulation.world import InvariantViolated
 
 #: One event: its stream and its number.
@@ -102,6 +103,9 @@ class Figures:
     admissions: int = 0
     bundles: int = 0
     operator_actions: int = 0
+    #: A thief's connections and bundles, and those among them whose target knew of the revocation.
+    attacks: int = 0
+    attacks_after_revocation: int = 0
     #: The number of fleets in which two fault kinds, in alphabetical order, both took effect.
     pairs: Counter[tuple[str, str]] = field(default_factory=Counter, repr=False)
 
@@ -117,6 +121,7 @@ class History:
 
     figures: Figures = field(default_factory=Figures)
     digests: SeenDigests = field(default_factory=SeenDigests)
+    theft: TheftRecord = field(default_factory=TheftRecord)
     writes: dict[Place, Write] = field(default_factory=dict)
     by_key: defaultdict[Key, list[Write]] = field(default_factory=lambda: defaultdict(list))
     #: The fault kinds that have taken effect.

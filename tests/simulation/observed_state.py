@@ -13,6 +13,7 @@ from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2
 from tests.simulation.history import SHARED_IDS, History
+from tests.simulation.theft.record import TheftObserver
 from tests.simulation.world import InvariantViolated
 
 
@@ -29,6 +30,7 @@ class ObservedState(FederationState):
     ) -> None:
         super().__init__(controller, verifier, root_key, known_invalidations)
         self._history = history
+        self.theft = TheftObserver(controller, history.theft)
         self._effects: dict[StreamId, int] = {}
         self._removed: set[tuple[StreamId, int]] = set()
         self._granted: set[str] = set()
@@ -62,6 +64,7 @@ class ObservedState(FederationState):
             for number, event in enumerate(run.events, run.first_sequence)
             if is_pruned(event)
         )
+        self.theft.note_stored(decoded.writes)
         super()._append_run(stream, run, decoded, commit, applied)
 
     def _merge_fast_path(
@@ -86,6 +89,7 @@ class ObservedState(FederationState):
             self.retired_at.setdefault(stream.domain, applied.offset)
 
     def _check_effect(self, stream: StreamId, write: Write) -> None:
+        self.theft.check_effect(stream, write)
         expected = self._effects.get(stream, 0) + 1
         if write.sequence < expected:
             raise InvariantViolated(

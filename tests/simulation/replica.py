@@ -427,6 +427,8 @@ class Replica:
 
     def _tell(self, applied: AppliedCommit) -> None:
         for stream, reason in applied.quarantined:
+            if stream in self.controller.fleet.history.theft.streams:
+                continue
             if reason == "CHAIN_CONFLICT" and any(
                 forked == stream for forked, _ in self.controller.fleet.history.rewritten
             ):

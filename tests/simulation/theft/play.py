@@ -1,0 +1,310 @@
+"""One theft among random faults: the disk is copied, the controller is revoked, and a new host replaces it.
+
+See `tests.simulation.theft.record` for I40 and I41.
+
+I42: the replacement ends the theft. Whatever counters the thief has claimed, the controller can be replaced, and every
+controller's next write to a key that the thief has attacked takes effect wherever that key is replicated.
+"""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Callable
+from functools import partial
+
+from controller.fleet.recovery import is_recovering
+from controller.fleet.state_view import find_node_placement
+from federation.events import aspects
+from federation.events.identifiers import Key
+from federation.state.state import FederationState
+from federation.sync.arrivals import find_positions_before
+from federation.writes.placement import move_node
+from federation.writes.proposal import Proposal
+from federation.writes.stream_revocation import build_key_grant, build_revocation, decide_revocation
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import policy_pb2
+from tests.simulation import invariants
+from tests.simulation.attention import PRINCIPAL, follow_attention_items
+from tests.simulation.backups import Backup
+from tests.simulation.fleet import TICK_MS, Controller, Fleet, leader_of
+from tests.simulation.history import Figures
+from tests.simulation.keys import signer_of
+from tests.simulation.mix import FAULTY_MS, Mix, draw_kinds
+from tests.simulation.network import DOWN, UP
+from tests.simulation.replica import Decide, Replica
+from tests.simulation.run import come_to_rest
+from tests.simulation.simulated_log import SimulatedLog
+from tests.simulation.theft.attacks import POLICY, Thief
+from tests.simulation.theft.record import MOVED_NODE, THIEF, find_stolen_writes
+from tests.simulation.world import InvariantViolated, World
+
+#: The parent of each controller, and the number of the stolen one.
+THEFTS = (
+    ((0, 0, 0), 1),
+    ((0, 0, 1), 2),
+    ((0, 0, 1), 1),
+    ((0, 0, 1, 0), 1),
+    ((0, 0, 1, 1), 1),
+    ((0, 0, 1, 2), 1),
+    ((0, 0, 1, 2), 2),
+)
+
+#: The fault kinds that other scenarios cover. Here, only the thief forges events, and only its victim is revoked.
+EXCLUDED_KINDS = {
+    "revocation",
+    "void-since",
+    "forgery",
+    "collision",
+    "retirement",
+    "move",
+    "restore",
+    "rollback",
+}
+
+#: How often the operator tries a command, at intervals of `RETRY_MS`.
+MAX_TRIES, RETRY_MS = 200, 100
+
+
+def play_theft(seed: int, *, verbose: bool = False) -> Figures:
+    """Simulates the theft of one seed, and returns its numbers. Raises `InvariantViolated`."""
+    world = World(seed, verbose=verbose)
+    parents, victim = world.chance.choice(THEFTS)
+    fleet = Fleet(world, parents)
+    gc.disable()
+    try:
+        _Story(fleet, fleet.controllers[victim]).play()
+    finally:
+        gc.enable()
+    fleet.history.figures.events = world.events
+    return fleet.history.figures
+
+
+class _Story:
+    def __init__(self, fleet: Fleet, victim: Controller) -> None:
+        self._fleet, self._world, self._victim = fleet, fleet.world, victim
+        self._record = fleet.history.theft
+        self._record.subtree = {
+            each.domain for each in fleet.controllers if victim in self._list_path(each)
+        }
+        self._mix = Mix(fleet, draw_kinds(fleet.world) - EXCLUDED_KINDS)
+        self._voids_since_theft = fleet.world.happens(0.5)
+        siblings = [c for c in fleet.controllers if c.parent == victim.parent and c is not victim]
+        self._node_home = siblings[0].domain if siblings else victim.parent_domain
+        self._new_key = signer_of(f"the replacement of {victim.name}")
+
+    def play(self) -> None:
+        fleet, world, victim = self._fleet, self._world, self._victim
+        fleet.start()
+        self._wait_until("the join", self._has_joined)
+        self._command(self._create_node, lambda state: MOVED_NODE in state.domains_of_subject)
+        self._plan_faults()
+        self._wait(world.between(100, 1200))
+
+        world.trace(f"{victim.name} is stolen; void since the theft: {self._voids_since_theft}")
+        thief = Thief(victim, is_destructive=self._voids_since_theft)
+        if world.happens(0.5):
+            self._disconnect_victim()
+        self._suffer(thief, 5)
+        self._command(self._revoke, self._is_revoked)
+        self._suffer(thief, 2)
+        self._replace()
+        self._suffer(thief, 2)
+        self._wait_until("the end of the faults", lambda: fleet.healed)
+        self._mix.faults.heal()
+        settle = partial(come_to_rest, world, fleet)
+        follow_attention_items(fleet, settle)
+        fleet.history.count_pairs()
+
+        for neighbor in thief.neighbors:
+            thief.attack(neighbor)
+        world.drain()
+        follow_attention_items(fleet, settle)
+        self._check_writes_take_effect()
+        for each in fleet.controllers:
+            leader_of(each).state.theft.check_at_rest()
+        self._check_node_home()
+        invariants.check(fleet)
+
+    def _list_path(self, controller: Controller) -> list[Controller]:
+        """Returns a controller and its ancestors."""
+        numbers = [*self._fleet.network.path(controller.number, 0), 0]
+        return [self._fleet.controllers[number] for number in numbers]
+
+    def _has_joined(self) -> bool:
+        return all(
+            at.leader and each.domain in at.leader.state.authority.records
+            for each in self._fleet.controllers
+            for at in self._list_path(each)
+        )
+
+    def _plan_faults(self) -> None:
+        world, mix = self._world, self._mix
+        mix.plan(0, FAULTY_MS - 100)
+        for step in (mix.clients.ask, mix.clients.report, self._publish) * 4:
+            world.after(world.between(0, FAULTY_MS - 300), step)
+        world.after(FAULTY_MS, mix.faults.heal)
+
+    def _publish(self) -> None:
+        """The root writes a run of two prunable events, which a stolen region may have to forward."""
+
+        def write(proposal: Proposal) -> None:
+            for node in ("nodes/a", "nodes/b"):
+                body = aspects.NODE_SPEC.message(display_name=str(self._world.now_ms))
+                proposal.write(root.domain, node, aspects.NODE_SPEC, body, principal=PRINCIPAL)
+
+        if (root := self._fleet.root).leader is not None:
+            root.leader.submit(write, lambda *_: None)
+
+    def _disconnect_victim(self) -> None:
+        """The thief has taken the host itself. Otherwise, it keeps running, and its streams fork."""
+        for each in self._fleet.controllers[1:]:
+            if self._victim.number in (each.number, each.parent):
+                self._fleet.network.block(each.number, (UP, DOWN))
+                self._fleet.network.cut(each.number, silently=False)
+
+    def _suffer(self, thief: Thief, most_attacks: int) -> None:
+        for _ in range(self._world.between(most_attacks // 2, most_attacks)):
+            thief.attack()
+            self._wait(self._world.between(30, 300))
+            self._check_node_home()
+
+    def _wait(self, duration_ms: int) -> None:
+        world, start_ms = self._world, self._world.now_ms
+        world.run_until(start_ms + duration_ms)
+        if self._fleet.healed and world.now_ms // TICK_MS > start_ms // TICK_MS:
+            self._fleet.tick()
+
+    def _wait_until(self, goal: str, is_reached: Callable[[], bool]) -> None:
+        for _ in range(MAX_TRIES):
+            if is_reached():
+                return
+            self._wait(RETRY_MS)
+        raise InvariantViolated("I42", f"the operator waits in vain for {goal}")
+
+    # The operator.
+
+    def _command(self, command: Decide, is_done: Callable[[FederationState], bool]) -> Replica:
+        """Repeats a command at the master-of-record of the victim's parent until it is applied. Returns the leader."""
+        masters: list[Replica] = []
+
+        def find_master() -> bool:
+            leaders = filter(None, (each.leader for each in self._list_path(self._victim)[1:]))
+            masters.extend(
+                at
+                for at in leaders
+                if at.state.authority.is_master_of_record(
+                    at.controller.name, self._victim.parent_domain
+                )
+            )
+            return bool(masters)
+
+        def decide(proposal: Proposal) -> None:
+            if not is_done(proposal.state):
+                command(proposal)
+                proposal.close()
+
+        def attempt() -> bool:
+            leader = masters[0].controller.leader
+            if leader is not None and not is_done(leader.state):
+                leader.submit(
+                    decide,
+                    lambda _, e: self._world.trace(f"{command.__name__} at {leader.name}: {e!r}"),
+                )
+            return leader is not None and is_done(leader.state)
+
+        self._wait_until("a master-of-record", find_master)
+        self._wait_until(command.__name__, attempt)
+        return leader_of(masters[0].controller)
+
+    def _create_node(self, proposal: Proposal) -> None:
+        domain = self._victim.domain
+        write = partial(proposal.write, domain, MOVED_NODE, principal=PRINCIPAL)
+        write(aspects.EXISTENCE, facts_pb2.Existence(exists=True))
+        write(aspects.PLACEMENT, facts_pb2.Placement(domain=domain, epoch=1))
+        move_node(proposal, MOVED_NODE, domain, self._node_home, principal=PRINCIPAL)
+
+    def _is_revoked(self, state: FederationState) -> bool:
+        key = Key(self._victim.domain, f"controllers/{self._victim.name}", aspects.STREAM_SEALED)
+        return bool(state.siblings(key))
+
+    def _revoke(self, proposal: Proposal) -> None:
+        self._write_revocation(proposal, voids_since_theft=self._voids_since_theft)
+
+    def _write_revocation(self, proposal: Proposal, *, voids_since_theft: bool) -> None:
+        state, name, domain = proposal.state, self._victim.name, self._victim.domain
+        author, reason = self._fleet.by_name[state.controller], f"theft {len(self._record.kept)}"
+        if voids_since_theft:
+            arrivals_ms = [
+                c.time_ms for c in author.log.commits if THIEF.encode() in c.SerializeToString()
+            ]
+            search = find_positions_before(
+                state, name, domain, min([proposal.wall_ms, *arrivals_ms])
+            )
+            replica = next(each for each in author.replicas if each.state is state)
+            revocation = build_revocation(state, name, domain, replica.search(search), reason)
+            self._record.kept[reason] = set()
+        else:
+            recovering = is_recovering(state, proposal.identity)
+            revocation = decide_revocation(state, name, domain, reason, is_recovering=recovering)
+            self._record.kept[reason] = find_stolen_writes(
+                commit.SerializeToString()
+                for at in self._list_path(author)
+                for commit in (*at.log.commits, *at.log.complete)
+            )
+        proposal.write(
+            domain, f"controllers/{name}", aspects.STREAM_SEALED, revocation, principal=PRINCIPAL
+        )
+
+    def _admit_replacement(self, proposal: Proposal) -> None:
+        name, domain, key = self._victim.name, self._victim.domain, self._new_key.public_key
+        self._write_revocation(proposal, voids_since_theft=False)
+        grant = build_key_grant(
+            proposal.state, name, domain, key, proposal.wall_ms, is_replacement=True
+        )
+        proposal.write(domain, f"controllers/{name}", aspects.KEY_GRANT, grant, principal=PRINCIPAL)
+
+    def _replace(self) -> None:
+        victim, key_id = self._victim, self._new_key.key_id
+        parent = self._command(
+            self._admit_replacement, lambda state: state.keys.has_key(victim.name, key_id)
+        )
+        [grant] = [each for each in parent.state.keys.grants() if each.key_id == key_id]
+        victim.signers.append(self._new_key)
+        empty_log = SimulatedLog(victim.name).copy()
+        disk = Backup(empty_log, grant.first_incarnation, b"", len(victim.signers) - 1)
+        self._fleet.backups.replace_disk(victim, disk)
+
+    # Checks.
+
+    def _check_node_home(self) -> None:
+        """I41: the stolen controller's ancestors never believe that the moved node has returned."""
+        for leader in filter(None, (each.leader for each in self._list_path(self._victim)[1:])):
+            if leader.state.siblings(Key(self._node_home, MOVED_NODE, aspects.PLACEMENT)):
+                home = find_node_placement(leader.state, MOVED_NODE)
+                if home is None or home.domain != self._node_home:
+                    raise InvariantViolated("I41", f"{leader.name} places {MOVED_NODE} at {home}")
+
+    def _check_writes_take_effect(self) -> None:
+        """I42. All writes are made at the same time, so that none of them supersedes another."""
+        paths = {
+            Key(each.domain, POLICY, aspects.POLICY): self._list_path(each)
+            for each in self._fleet.controllers
+            if each.domain in self._record.subtree
+        }
+
+        def write(writer: Controller, proposal: Proposal) -> None:
+            for key in (key for key, path in paths.items() if writer in path):
+                proposal.write(
+                    *key, policy_pb2.PolicySpec(version=writer.name), principal=PRINCIPAL
+                )
+
+        for each in self._fleet.controllers:
+            leader_of(each).submit(partial(write, each), lambda *_: None)
+        follow_attention_items(self._fleet, partial(come_to_rest, self._world, self._fleet))
+        for key, path in paths.items():
+            for each in path:
+                versions = sorted(w.body().version for w in leader_of(each).state.siblings(key))
+                if versions != sorted(writer.name for writer in path):
+                    raise InvariantViolated(
+                        "I42", f"{each.name} has the values {versions} of {key}"
+                    )
