@@ -354,7 +354,10 @@ class Endpoint:
         replica, peer = self.replica, self.session.peer
         if outcome.lost_incarnation:
             if replica.is_up_to_date:
-                replica.forgot(outcome.lost_incarnation)
+                try:
+                    replica.forgot(outcome.lost_incarnation)
+                except PeerError as error:
+                    self.close(str(error))
             else:
                 self.close("this replica is behind its log")
         elif outcome.local_truncations:

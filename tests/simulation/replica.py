@@ -10,10 +10,11 @@ from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from federation.errors import FederationError
+from federation.errors import FederationError, PeerError
 from federation.events.chain import EPOCH_NONCE_BYTES
 from federation.events.clock import HybridClock
 from federation.events.identifiers import Identity, Origin
+from federation.events.incarnations import is_reachable
 from federation.rules.restrictions import KnownInvalidations
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
@@ -245,7 +246,12 @@ class Replica:
         return self.token == log.token and self.state.next_offset == len(log.commits)
 
     def forgot(self, incarnation: str) -> None:
-        """A peer has more of this controller's events than its own log: it continues with a later incarnation."""
+        """A peer has more of this controller's events than its own log: it continues with a later incarnation.
+
+        Raises `PeerError` for an impossible incarnation, as the controller does.
+        """
+        if not is_reachable(incarnation, self.identity.incarnation):
+            raise PeerError(f"{self.name} cannot have reached incarnation {incarnation}")
         self.world.trace(f"{self.name} forgot what it wrote under incarnation {incarnation}")
         self.controller.incarnation = self.controller.choose_incarnation(incarnation)
         self._begin_anew()

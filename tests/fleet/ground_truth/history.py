@@ -10,10 +10,17 @@ from itertools import product
 from typing import Any
 
 from tests.fleet.ground_truth.claims import NODE_DETECTION_DELAY_S
+from tests.fleet.ground_truth.thief import Theft, move_node_out_of
 from tests.fleet.ground_truth.truth import PARENTS
 from tests.fleet.ground_truth.world import World
 
 STEP_COUNT = 20
+
+#: The domain whose controller is stolen, by seed.
+STOLEN_DOMAINS = ("zone-a", "region", "island", "region", "zone-b")
+
+#: The number of attacks before the revocation, before the replacement, after it, and after the fleet has recovered.
+ATTACKS_PER_PHASE = 2
 
 #: Pauses after a step. Short ones make faults overlap, and the long one outlasts every detection delay.
 PAUSES_S = (0, 0, 3, 12, NODE_DETECTION_DELAY_S + 5)
@@ -68,6 +75,46 @@ def run_history(world: World, seed: int) -> None:
     world.come_to_rest()
     if world.is_staged:
         world.finish_rollouts()
+
+
+def run_theft_history(world: World, seed: int) -> None:
+    """Runs a history in which a controller is stolen, revoked and replaced. Raises `FalseClaim`.
+
+    A thief can report anything about its subtree, so statuses are checked only after the replacement.
+    """
+    rng, domain = random.Random(f"theft {seed}"), STOLEN_DOMAINS[seed % len(STOLEN_DOMAINS)]
+    world.carry_bundle("region")
+    move_node_out_of(world, domain)
+    world.advance(1)
+    prelude = rng.choice((world.back_up, world.fail_over, world.restore))
+    print(prelude.__name__, affected := rng.choice((domain, PARENTS.get(domain, domain))))
+    prelude(affected)
+    world.advance(rng.choice(PAUSES_S))
+    print("steal", domain)
+    theft = Theft(world, domain, rng)
+    for response in (theft.revoke, theft.replace, world.come_to_rest):
+        for _ in range(ATTACKS_PER_PHASE):
+            _run_fault_beside_theft(world, rng, domain)
+            theft.attack()
+        print(response.__name__)
+        response()
+        theft.check()
+    for receiver in ("island", "region"):
+        world.carry_bundle(receiver)
+    theft.check()
+    for _ in range(ATTACKS_PER_PHASE):
+        theft.attack()
+    theft.check_ended()
+    world.check_claims()
+
+
+def _run_fault_beside_theft(world: World, rng: random.Random, stolen_domain: str) -> None:
+    """Runs a random step, unless it needs the stolen host, or would change who knows of which revocation."""
+    action, arguments = _choose_step(world, rng)
+    if action not in (world.restore, world.revoke, world.rebuild) and arguments != (stolen_domain,):
+        print(action.__name__, *arguments)
+        action(*arguments)
+        world.advance(1)
 
 
 def _plan_air_gap_actions(rng: random.Random, is_staged: bool) -> dict[int, list[_PlannedAction]]:

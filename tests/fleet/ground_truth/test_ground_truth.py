@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.fleet.fleet import Fleet
-from tests.fleet.ground_truth.history import run_history
+from tests.fleet.ground_truth.history import run_history, run_theft_history
 from tests.fleet.ground_truth.world import World
 
 
@@ -18,3 +18,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 def test_every_claim_is_true(fleet: Fleet, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     run_history(World(fleet, monkeypatch), seed)
+
+
+def test_a_theft_is_contained(fleet: Fleet, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    run_theft_history(World(fleet, monkeypatch), seed)

@@ -38,6 +38,9 @@ SETTLE_PAUSES_S = (15, 15, 15, 30, 60, 120, 240, 480)
 #: The strategy of staged releases and jobs. Failures are tolerated, so that most rollouts get far.
 STRATEGY_OPTIONS = "--soak-time 5s --max-failures 2"
 
+#: A replica that replays its log, or has not received its role bindings yet, claims nothing.
+NO_ANSWER = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.PERMISSION_DENIED)
+
 
 class Bundle(NamedTuple):
     """An exported bundle on its way to the domain `receiver`."""
@@ -130,8 +133,7 @@ class World:
             ClaimChecker(self.truth, controller.name, api).check_claims()
             RolloutChecker(self.truth, controller.name, api).check_claims()
         except grpc.RpcError as error:
-            # A replica that replays its log, or has not received its role bindings yet, claims nothing.
-            if error.code() not in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.PERMISSION_DENIED):
+            if error.code() not in NO_ANSWER:
                 raise
 
     # Hosts and links.
@@ -313,9 +315,13 @@ class World:
     def revoke(self, domain: str) -> None:
         command = f"federation revoke-controller {domain}-control --reason stolen"
         if not self.controllers[PARENTS[domain]].ctl(command, code=None).code:
-            self._displace_nodes(domain)
-            self.record_truth()
-            self.truth.revoked_children[PARENTS[domain]].add(domain)
+            self.record_revocation(domain)
+
+    def record_revocation(self, domain: str) -> None:
+        """Records that a controller's parent has revoked it."""
+        self._displace_nodes(domain)
+        self.record_truth()
+        self.truth.revoked_children[PARENTS[domain]].add(domain)
 
     def rebuild(self, domain: str) -> None:
         """Replaces a controller's host with an empty one, and joins it again under the same name."""
@@ -452,6 +458,8 @@ def _list_flagged_domains(controller: Controller, next_step: str) -> list[str]:
 def _get_reached(host: Host) -> str:
     """Returns the name of a host's upstream if both run and the network connects them, or "" otherwise."""
     upstream = host.upstream
+    if upstream is not None and host.routes:
+        return upstream.name  # A thief answers under that name.
     if upstream is None or upstream in host.unreachable:
         return ""
     return upstream.name if host.is_running and upstream.is_running else ""
