@@ -63,9 +63,15 @@ class _Void:
             (stream, write) for stream, write in stored if write.aspect == "stream_sealed"
         ]
         # Upstream authors come first, because their revocations can void the others.
+        # A replaced root revokes itself, so its later incarnations come before its earlier ones.
+        revocations.sort(key=lambda each: each[0].origin.incarnation, reverse=True)
         revocations.sort(key=lambda each: fleet.by_name[each[0].origin.controller].number)
+        #: The stream ends that a replaced root lists in its subdomains, by revoked incarnation.
+        self._separate_ends: defaultdict[Origin, list[Any]] = defaultdict(list)
         for stream, write in revocations:
-            if not (write.body().deferred_by or self.covers(stream, write.sequence)):
+            if (body := write.body()).positions_only:
+                self._separate_ends[Origin(body.controller, body.incarnation)] += body.streams
+            elif not (write.body().deferred_by or self.covers(stream, write.sequence)):
                 self._seals[write.body().controller].append(write.body())
 
     def last(self, stream: StreamId) -> int | None:
@@ -75,7 +81,10 @@ class _Void:
             if origin.incarnation <= body.incarnation:
                 named = [
                     end.last_sequence
-                    for end in body.streams
+                    for end in (
+                        *body.streams,
+                        *self._separate_ends[Origin(body.controller, body.incarnation)],
+                    )
                     if (end.domain, end.incarnation, end.lane)
                     == (stream.domain, origin.incarnation, int(stream.lane))
                 ]

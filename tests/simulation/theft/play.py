@@ -14,12 +14,18 @@ from functools import partial
 
 from controller.fleet.recovery import is_recovering
 from controller.fleet.state_view import find_node_placement
+from controller.replica.genesis import create_later_genesis
 from federation.events import aspects
 from federation.events.identifiers import Key
 from federation.state.state import FederationState
 from federation.sync.arrivals import find_positions_before
 from federation.writes.placement import move_node
 from federation.writes.proposal import Proposal
+from federation.writes.root_replacement import (
+    get_genesis_key,
+    is_genesis_pending,
+    write_genesis_step,
+)
 from federation.writes.stream_revocation import build_key_grant, build_revocation, decide_revocation
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import policy_pb2
@@ -28,7 +34,7 @@ from tests.simulation.attention import PRINCIPAL, follow_attention_items
 from tests.simulation.backups import Backup
 from tests.simulation.fleet import TICK_MS, Controller, Fleet, leader_of
 from tests.simulation.history import Figures
-from tests.simulation.keys import signer_of
+from tests.simulation.keys import ROOT, signer_of
 from tests.simulation.mix import FAULTY_MS, Mix, draw_kinds
 from tests.simulation.network import DOWN, UP
 from tests.simulation.replica import Decide, Replica
@@ -40,6 +46,8 @@ from tests.simulation.world import InvariantViolated, World
 
 #: The parent of each controller, and the number of the stolen one.
 THEFTS = (
+    ((0, 0, 0), 0),
+    ((0, 0, 1), 0),
     ((0, 0, 0), 1),
     ((0, 0, 1), 2),
     ((0, 0, 1), 1),
@@ -87,7 +95,7 @@ class _Story:
             each.domain for each in fleet.controllers if victim in self._list_path(each)
         }
         self._mix = Mix(fleet, draw_kinds(fleet.world) - EXCLUDED_KINDS)
-        self._voids_since_theft = fleet.world.happens(0.5)
+        self._voids_since_theft = victim is fleet.root or fleet.world.happens(0.5)
         siblings = [c for c in fleet.controllers if c.parent == victim.parent and c is not victim]
         self._node_home = siblings[0].domain if siblings else victim.parent_domain
         self._new_key = signer_of(f"the replacement of {victim.name}")
@@ -96,18 +104,24 @@ class _Story:
         fleet, world, victim = self._fleet, self._world, self._victim
         fleet.start()
         self._wait_until("the join", self._has_joined)
-        self._command(self._create_node, lambda state: MOVED_NODE in state.domains_of_subject)
+        if victim is not fleet.root:
+            self._command(self._create_node, lambda state: MOVED_NODE in state.domains_of_subject)
         self._plan_faults()
-        self._wait(world.between(100, 1200))
+        self._wait(world.between(100, 900))
+        backup = fleet.backups.take(victim)
+        self._wait(world.between(0, 300))
 
         world.trace(f"{victim.name} is stolen; void since the theft: {self._voids_since_theft}")
         thief = Thief(victim, is_destructive=self._voids_since_theft)
         if world.happens(0.5):
             self._disconnect_victim()
         self._suffer(thief, 5)
-        self._command(self._revoke, self._is_revoked)
-        self._suffer(thief, 2)
-        self._replace()
+        if victim is fleet.root:
+            self._replace_root(backup)
+        else:
+            self._command(self._revoke, self._is_revoked)
+            self._suffer(thief, 2)
+            self._replace()
         self._suffer(thief, 2)
         self._wait_until("the end of the faults", lambda: fleet.healed)
         self._mix.faults.heal()
@@ -273,6 +287,29 @@ class _Story:
         empty_log = SimulatedLog(victim.name).copy()
         disk = Backup(empty_log, grant.first_incarnation, b"", len(victim.signers) - 1)
         self._fleet.backups.replace_disk(victim, disk)
+
+    def _replace_root(self, backup: Backup) -> None:
+        """Restores the root with a key that the offline key grants, as `restore --replace-keys` does."""
+        root, replica = self._victim, self._victim.replicas[0]
+        issued = [w.body() for w in self._fleet.history.by_key[get_genesis_key(root.domain)]]
+        genesis = create_later_genesis(
+            ROOT, self._new_key.public_key, issued, root.wall_ms(), revokes_former_keys=True
+        )
+        root.signers.append(self._new_key)
+        disk = backup._replace(
+            incarnation=genesis.key.first_incarnation, signer=len(root.signers) - 1
+        )
+        self._fleet.backups.restore(root, disk, is_announced=True)
+        replica.restart()
+        replica.token = root.log.elect()
+        while is_genesis_pending(replica.state, genesis):
+            write_genesis_step(proposal := replica.proposal(), genesis)
+            replica.commit_now(proposal)
+        revocation = aspects.STREAM_SEALED.require(
+            replica.state, root.domain, f"controllers/{root.name}"
+        )
+        self._record.kept[revocation.reason] = set()
+        replica.crash()
 
     # Checks.
 

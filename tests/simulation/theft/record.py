@@ -73,9 +73,9 @@ class TheftObserver:
                 raise InvariantViolated("I41", f"{effect}, outside the stolen subtree")
             if write.principal in self._stored_late:
                 raise InvariantViolated("I40", f"{effect}, which arrived after the revocation")
-        elif write.aspect == "stream_sealed" and write.body().reason in self._record.kept:
-            kept = self._record.kept[write.body().reason]
-            self._kept = kept if self._kept is None else self._kept & kept
+        elif write.aspect == "stream_sealed" and not write.body().positions_only:
+            if (kept := self._record.kept.get(write.body().reason)) is not None:
+                self._kept = kept if self._kept is None else self._kept & kept
 
     def check_at_rest(self) -> None:
         """Checks that the controller has also undone what it accepted before it knew of the revocation."""
