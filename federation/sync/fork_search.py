@@ -48,7 +48,7 @@ from federation.rules.restrictions import StreamLimit
 from federation.rules.stream_index import StreamIndex
 from federation.state.late_returns import may_child_return
 from federation.state.state import FederationState
-from federation.writes.receipt import can_vouch_for, trim_run, validate_run
+from federation.writes.receipt import can_vouch_for, is_above_writer, trim_run, validate_run
 from souverix.internal.v1 import event_pb2, sync_pb2
 
 T = TypeVar("T")
@@ -239,7 +239,7 @@ def resolves_forks(
     """
     writer = stream.origin.controller
     if writer == state.controller:
-        return True
+        return not is_above_writer(state, stream)
     if writer == peer or state.limit(stream) is not None:
         return False
     writer_domains = state.keys.list_granted_domains(writer)

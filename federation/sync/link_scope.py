@@ -28,6 +28,7 @@ from federation.state.data_policy import OBSERVATIONS, restricting_domain
 from federation.state.name_collisions import is_blocked_by_collision, is_declined
 from federation.state.state import FederationState
 from federation.sync.settings import PeerRole
+from federation.writes.receipt import is_above_writer
 
 
 @dataclass(slots=True)
@@ -120,7 +121,7 @@ class LinkScope:
         if self._is_missed_declaration(stream):
             return True
         if stream.origin.controller == self.peer:
-            return self.is_shared(stream.domain)
+            return self.is_shared(stream.domain) and not is_above_writer(self.state, stream)
         if self.peer_role is PeerRole.PARENT:
             if not self.table.is_within(stream.domain, self.own_domain):
                 return stream.domain in self.ancestors and self._is_writer_on_path(stream)

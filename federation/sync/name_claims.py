@@ -24,6 +24,9 @@ from souverix.internal.v1 import event_pb2, facts_pb2
 #: Aspects that assign a controller to a domain.
 _CLAIMING_ASPECTS = frozenset({AUTHORITY, KEY_GRANT})
 
+#: Quarantine reason: the run gives a domain that already has a controller the controller ID of another domain.
+CONTROLLER_ID_IN_USE = "CONTROLLER_ID_IN_USE"
+
 
 def receive_on_link(
     proposal: Proposal,
@@ -55,6 +58,10 @@ def receive_on_link(
         return Receipt.DECLINED
     claims = _extract_claims(state, stream, run, verification)
     collision = _find_collision(proposal, scope, stream, claims)
+    if collision is not None and collision.controller and _has_controller(state, stream.domain):
+        # A collision record is permanent, so it would let a stolen region disconnect its zones for good.
+        proposal.store_evidence(scope.peer, run, CONTROLLER_ID_IN_USE)
+        return Receipt.QUARANTINED
     if (
         collision is not None
         and state.authority.get_path(scope.child_domain)
@@ -90,6 +97,11 @@ def _has_valid_ids(stream: StreamId) -> bool:
     return is_valid_id(stream.domain) and is_valid_id(stream.origin.controller)
 
 
+def _has_controller(state: FederationState, domain: str) -> bool:
+    record = state.authority.get_record(domain)
+    return record is not None and domain in state.keys.list_granted_domains(record.controller)
+
+
 def _has_collision_record(proposal: Proposal, scope: LinkScope, domain: str) -> bool:
     return bool(proposal.siblings(collision_key(scope.child_domain, f"domains/{domain}")))
 
@@ -100,13 +112,15 @@ def _extract_claims(
     run: event_pb2.Run,
     verification: RunVerification | None,
 ) -> list[Write]:
-    """Returns the run's events that assign a controller to a domain."""
+    """Returns the run's unrevoked events that assign a controller to a domain."""
     if stream.lane is not Lane.CONTROL:
         return []
     writes = verification.writes if verification is not None else None
     if writes is None:
         writes = try_decode_run(stream, run, run.events[:], state.decoder) or []
-    return [write for write in writes if write is not None and write.aspect in _CLAIMING_ASPECTS]
+    claims = [write for write in writes if write is not None and write.aspect in _CLAIMING_ASPECTS]
+    limit = state.limit(stream) if claims else None
+    return [claim for claim in claims if limit is None or claim.sequence <= limit.last]
 
 
 def _find_collision(

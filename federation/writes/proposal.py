@@ -524,7 +524,7 @@ class Proposal:
             peer, self._origin, stream, run, head, self.state, verification, self.wall_ms
         )
         if receipt is Receipt.QUARANTINED:
-            self._store_evidence(peer, run, reason)
+            self.store_evidence(peer, run, reason)
         if receipt is not Receipt.ACCEPTED:
             return receipt
         received_run = ReceivedRun(run.seal, writes, verified)
@@ -537,7 +537,8 @@ class Proposal:
         self._observe_timestamps(stream, run, writes)
         return receipt
 
-    def _store_evidence(self, peer: str, run: event_pb2.Run, reason: str) -> None:
+    def store_evidence(self, peer: str, run: event_pb2.Run, reason: str) -> None:
+        """Keeps a rejected run for operators to inspect, within the limits on evidence."""
         evidence = event_pb2.QuarantinedRun(run=run, reason=reason, peer=peer)
         if self.state.evidence.should_store(run) and evidence not in self._rejected_runs:
             self._rejected_runs.append(evidence)

@@ -17,7 +17,7 @@ from federation.events.codec import Write
 from federation.events.identifiers import Origin, StreamId
 from federation.events.incarnations import FIRST_INCARNATION, get_generation
 from federation.rules.acceptance import is_genesis_run
-from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED
+from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, OUT_OF_SCOPE
 from federation.rules.restrictions import STREAM_SEALED
 from federation.rules.streams import ReceivedRun
 from federation.state.late_returns import may_child_return
@@ -121,6 +121,9 @@ def check_received_run(
             return RunDecision(Receipt.QUARANTINED, run, STREAM_SEALED)
         return RunDecision(Receipt.GAP, run)
     is_own_stream = stream.origin.controller == writer.controller
+    if is_own_stream and is_above_writer(state, stream):
+        # Once stored, a controller's own events are applied without checks.
+        return RunDecision(Receipt.QUARANTINED, run, OUT_OF_SCOPE)
     keys = state.keys
     if (
         is_own_stream
@@ -379,9 +382,12 @@ def _permanent_rejection_reason(
     controller = stream.origin.controller
     if not keys.has_restrictions(controller) or not keys.has_key(controller, key_id):
         return ""
-    if table.get_path(stream.domain) is None:
-        return ""
-    reason = keys.check_entitlement(stream, stream.domain, last_sequence, key_id, table)
+    is_in_tree = table.get_path(stream.domain) is not None
+    if not is_in_tree or is_above_writer(state, stream):
+        return KEY_NOT_VALID if _is_signed_by_revoked_key(state, stream, key_id) else ""
+    reason = keys.check_entitlement(
+        stream, stream.domain, last_sequence, key_id, table
+    )
     if reason not in (KEY_SUPERSEDED, KEY_NOT_VALID):
         return ""
     decisions = state.validity.restrictions.decisions(stream)
@@ -392,6 +398,27 @@ def _permanent_rejection_reason(
             for decision in decisions
         )
         else reason
+    )
+
+
+def is_above_writer(state: FederationState, stream: StreamId) -> bool:
+    """Returns whether a stream is in an ancestor of its writer's domain, where only a thief would write."""
+    domains = state.keys.list_granted_domains(stream.origin.controller)
+    return (
+        bool(domains)
+        and stream.domain not in domains
+        and all(state.authority.is_within(domain, stream.domain) for domain in domains)
+    )
+
+
+def _is_signed_by_revoked_key(state: FederationState, stream: StreamId, key_id: str) -> bool:
+    """Returns whether a revoked key has signed a stream of an unrevoked incarnation, such as its replacement's."""
+    keys, (controller, incarnation) = state.keys, stream.origin
+    domains = keys.find_domains_of_key(controller, key_id)
+    return (
+        bool(domains)
+        and incarnation > state.validity.restrictions.revoked_incarnation(controller)
+        and all(keys.is_revoked(controller, domain, key_id, state.authority) for domain in domains)
     )
 
 
