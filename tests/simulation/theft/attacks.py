@@ -35,7 +35,7 @@ class Thief:
     """Attacks the neighbors of a stolen controller.
 
     Set `is_destructive` if the operator will void everything since the theft. The thief then also revokes and retires
-    descendants, which a controller is entitled to do.
+    descendants, and overrides their future writes, which a controller is entitled to do.
     """
 
     def __init__(self, original: Controller, *, is_destructive: bool) -> None:
@@ -47,6 +47,7 @@ class Thief:
         controllers, subtree = self._fleet.controllers, self._fleet.history.theft.subtree
         self._insiders = [each for each in controllers if each.domain in subtree]
         self._outsiders = [each for each in controllers if each.domain not in subtree]
+        self._citable = self._outsiders + self._insiders[1:] * is_destructive
         #: The stolen controller's parent and children.
         self.neighbors = [
             each
@@ -110,8 +111,7 @@ class Thief:
 
     def _cite_future(self, proposal: Proposal) -> None:
         """Claims to supersede writes that another controller has yet to make."""
-        others = [each for each in self._fleet.controllers if each is not self._original]
-        cited = self._world.chance.choice(others)
+        cited = self._world.chance.choice(self._citable)
         dot = Dot(Origin(cited.name, cited.incarnation), FAR_AHEAD)
         self._write_policy(proposal, context=(dot,))
 

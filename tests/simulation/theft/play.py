@@ -154,7 +154,7 @@ class _Story:
     def _plan_faults(self) -> None:
         world, mix = self._world, self._mix
         mix.plan(0, FAULTY_MS - 100)
-        for step in (mix.clients.ask, mix.clients.report, self._publish) * 4:
+        for step in (mix.clients.ask, mix.clients.report, self._publish, self._edit_policy) * 4:
             world.after(world.between(0, FAULTY_MS - 300), step)
         world.after(FAULTY_MS, mix.faults.heal)
 
@@ -168,6 +168,19 @@ class _Story:
 
         if (root := self._fleet.root).leader is not None:
             root.leader.submit(write, lambda *_: None)
+
+    def _edit_policy(self) -> None:
+        """Some controller overwrites the attacked policy, and may inherit a forged causal context."""
+        domain = self._world.chance.choice(sorted(self._record.subtree))
+        writer = self._world.chance.choice(self._list_path(self._fleet.controller_of_domain[domain]))
+
+        def write(proposal: Proposal) -> None:
+            if domain in proposal.state.authority.records:
+                body = policy_pb2.PolicySpec(version=str(self._world.now_ms))
+                proposal.write(domain, POLICY, aspects.POLICY, body, principal=PRINCIPAL)
+
+        if writer.leader is not None:
+            writer.leader.submit(write, lambda *_: None)
 
     def _disconnect_victim(self) -> None:
         """The thief has taken the host itself. Otherwise, it keeps running, and its streams fork."""
@@ -322,7 +335,7 @@ class _Story:
                     raise InvariantViolated("I41", f"{leader.name} places {MOVED_NODE} at {home}")
 
     def _check_writes_take_effect(self) -> None:
-        """I42. All writes are made at the same time, so that none of them supersedes another."""
+        """I42. All writes are made during a partition, so that none of them supersedes another."""
         paths = {
             Key(each.domain, POLICY, aspects.POLICY): self._list_path(each)
             for each in self._fleet.controllers
@@ -337,6 +350,10 @@ class _Story:
 
         for each in self._fleet.controllers:
             leader_of(each).submit(partial(write, each), lambda *_: None)
+            if each.parent is not None:
+                self._fleet.network.block(each.number, (UP, DOWN))
+        self._wait(RETRY_MS)
+        self._mix.faults.heal()
         follow_attention_items(self._fleet, partial(come_to_rest, self._world, self._fleet))
         for key, path in paths.items():
             for each in path:
