@@ -30,6 +30,8 @@ class DivergenceTracker:
         self._peer_resolved_positions: dict[StreamId, tuple[PeerPosition, StreamLimit | None]] = {}
         #: The streams in which the peer was ahead, and that had no final position at that time.
         self._open_streams: set[StreamId] = set()
+        #: The local positions in upstream streams that were too short to show the child which fork is valid.
+        self._incomplete_streams: dict[StreamId, int] = {}
         #: IDs of this controller's own keys that signed events returned by the peer, but are not in the log yet.
         self.awaited_keys: set[str] = set()
         #: Streams in which the child is ahead and whose writer is unknown, so it could be upstream or downstream.
@@ -64,6 +66,10 @@ class DivergenceTracker:
             and state.limit(stream) is None
         ):
             self._open_streams.add(stream)
+        if not (peer_is_parent or (is_writer_known and self._scope.is_from_downstream(stream))):
+            end = get_revoked_end(state, stream)
+            if local_position[0] < (end.last if end else position.sequence):
+                self._incomplete_streams[stream] = local_position[0]
         if resolves_forks(state, stream, self._scope.peer, peer_is_parent=peer_is_parent):
             self.differing.append(build_peer_position(stream, position))
             writer = stream.origin.controller
@@ -118,6 +124,7 @@ class DivergenceTracker:
             self._has_new_upstream_writer()
             or self._has_new_upstream_key()
             or self._has_revalidated_events()
+            or self._has_completed_revoked_stream()
             or any(keys.has_key(controller, key_id) for key_id in self.awaited_keys)
             or (tree_changed and self._has_unrecorded_collision)
             or (tree_changed and self._has_new_revocation())
@@ -138,6 +145,18 @@ class DivergenceTracker:
             return True
         self._raised_end_count = state.keys.raised_end_count
         return False
+
+    def _has_completed_revoked_stream(self) -> bool:
+        """Returns whether the child can now replace a thief's fork of a revoked stream with the valid one.
+
+        For example, a zone connects to its rebuilt region before the root has returned the region's old events.
+        """
+        state = self._state
+        return any(
+            compared_at < end.last <= state.received(stream)
+            for stream, compared_at in self._incomplete_streams.items()
+            if (end := get_revoked_end(state, stream))
+        )
 
     def _has_rejected_valid_events(self) -> bool:
         """Returns whether events that a deferred revocation may have kept out have turned out to be valid."""

@@ -385,9 +385,7 @@ def _permanent_rejection_reason(
     is_in_tree = table.get_path(stream.domain) is not None
     if not is_in_tree or is_above_writer(state, stream):
         return KEY_NOT_VALID if _is_signed_by_revoked_key(state, stream, key_id) else ""
-    reason = keys.check_entitlement(
-        stream, stream.domain, last_sequence, key_id, table
-    )
+    reason = keys.check_entitlement(stream, stream.domain, last_sequence, key_id, table)
     if reason not in (KEY_SUPERSEDED, KEY_NOT_VALID):
         return ""
     decisions = state.validity.restrictions.decisions(stream)

@@ -17,12 +17,14 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import grpc
 
 from federation.events.aspects import DESIRED_STATE, EXISTENCE, POLICY
 from federation.events.incarnations import LAST_INCARNATION, get_generation_end
 from federation.writes.proposal import Proposal
+from federation.writes.signing_blocked import blocked_reason
 from souverix.cli.exit_codes import ExitCode
 from souverix.v1 import domain_pb2, node_pb2, policy_pb2
 from tests.fleet import theft
@@ -31,6 +33,7 @@ from tests.fleet.ground_truth.claims import FalseClaim
 from tests.fleet.ground_truth.truth import PARENTS, NodeState
 from tests.fleet.ground_truth.world import NO_ANSWER, World
 from tests.fleet.replication import create_policy, policies
+from tests.memory_channel import current_machine
 from tests.process.secret_search import files_with
 from tools.lab.stubs import Stub
 
@@ -60,6 +63,11 @@ class Theft:
         world.advance(1)
         self._host = theft.steal(self._fleet, world.controllers[domain])
         self._host.admin = theft.issue_user(self._fleet, self._host, self._fleet.root.admin)
+        world.patch.setattr("federation.writes.proposal.blocked_reason", self._get_blocked_reason)
+
+    def _get_blocked_reason(self, *arguments: Any) -> str:
+        """Lets the thief's host sign even when an honest controller would refuse to."""
+        return "" if current_machine.get() is self._host else blocked_reason(*arguments)
 
     # The operator.
 
@@ -102,7 +110,8 @@ class Theft:
             command, f"--priority={2 * len(self._markers) + (at is not self._host)}", code=code
         )
         assert output.code != ExitCode.USAGE, output.err
-        print("DEBUG", marker, output.code, output.err[-200:])
+        if output.code:
+            print("rejected:", output.err.strip())
 
     # Attacks.
 
@@ -175,7 +184,6 @@ class Theft:
         marker = self._markers[-1]
 
         def write(proposal: Proposal) -> None:
-            proposal.signing_blocked = ""
             sign = partial(proposal.write, principal="user:alice")
             sign(domain, f"policies/{marker}", EXISTENCE, EXISTENCE.message(exists=True))
             sign(domain, f"policies/{marker}", POLICY, policy_pb2.PolicySpec(version=marker))

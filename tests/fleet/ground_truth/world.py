@@ -62,7 +62,7 @@ class World:
     """The fleet under test. Actions take the names of hosts, and the product may reject them."""
 
     def __init__(self, fleet: Fleet, patch: pytest.MonkeyPatch) -> None:
-        self.fleet, self.truth = fleet, Truth()
+        self.fleet, self.patch, self.truth = fleet, patch, Truth()
         self.bundles: list[Bundle] = []
         #: The incremental bundles that couriers carry, by receiver and label.
         self._in_transit: dict[tuple[str, str], Bundle] = {}

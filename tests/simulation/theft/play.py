@@ -172,7 +172,9 @@ class _Story:
     def _edit_policy(self) -> None:
         """Some controller overwrites the attacked policy, and may inherit a forged causal context."""
         domain = self._world.chance.choice(sorted(self._record.subtree))
-        writer = self._world.chance.choice(self._list_path(self._fleet.controller_of_domain[domain]))
+        writer = self._world.chance.choice(
+            self._list_path(self._fleet.controller_of_domain[domain])
+        )
 
         def write(proposal: Proposal) -> None:
             if domain in proposal.state.authority.records:
