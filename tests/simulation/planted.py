@@ -22,7 +22,9 @@ import federation.sync.name_claims as name_claims_module
 import federation.writes.membership_copies as copies_module
 import federation.writes.moves as moves_module
 import federation.writes.node_chains as node_chains_module
+import federation.writes.placement as placement_module
 import federation.writes.receipt as receipt_module
+import federation.writes.run_verification as verification_module
 import federation.writes.signing_blocked as signing_blocked_module
 import federation.writes.transfers as transfers_module
 from controller.features.rollouts import nodes as rollout_nodes
@@ -33,6 +35,7 @@ from controller.features.rollouts.engine import Engine
 from controller.fleet.assignment import desired_state as desired_state_module
 from controller.fleet.assignment import guard, membership
 from controller.fleet.assignment.redundancy_groups import GroupStatus
+from federation.events.chain import is_pruned
 from federation.events.clock import HybridClock, ms_to_hlc
 from federation.events.codec import stream_from_message
 from federation.events.incarnations import is_valid_incarnation
@@ -41,6 +44,7 @@ from federation.rules.authority import AuthorityTable
 from federation.rules.keys import KeyRing
 from federation.rules.restrictions import StreamRestrictions
 from federation.rules.validity import ValidityChecker
+from federation.state.citations import CitationChecker
 from federation.state.conflicts import ConflictLedger
 from federation.state.run_applier import RunApplier
 from federation.state.state import FederationState
@@ -284,6 +288,10 @@ def _stop_copying_at_the_end(original: Callable[..., Any]) -> Callable[..., Any]
     )
 
 
+def _trust_pruned_runs(original: Callable[..., Any]) -> Callable[..., Any]:
+    return lambda chain_hash, run: any(map(is_pruned, run.events)) or original(chain_hash, run)
+
+
 PLANTED: dict[str, PlantedBug] = {
     "last-come-wins": PlantedBug("I1", FederationState, "winner", _last_come_wins),
     "merge-ignores-contexts": PlantedBug("I2", state_module, "merge", _merge_ignoring_contexts),
@@ -410,6 +418,16 @@ PLANTED: dict[str, PlantedBug] = {
         "I32", recovery_module, "_children_awaiting_target", _always(iter(()))
     ),
     "copies-in-plaintext": PlantedBug("I33", cipher_module, "AESSIV", _always(_NoCipher())),
+    "thief-writes-on": PlantedBug("I40", StreamRestrictions, "limit", _always(None)),
+    "theft-not-undone": PlantedBug("I40", ValidityChecker, "_has_invalid_events", _always(False)),
+    "thief-follows-node": PlantedBug("I41", placement_module, "_may_copy_late", _always(True)),
+    "thief-reclaims-node": PlantedBug(
+        "I41", node_chains_module, "_has_left_subtree", _always(False)
+    ),
+    "pruned-runs-unverified": PlantedBug(
+        "I41", verification_module, "matches_seal", _trust_pruned_runs
+    ),
+    "future-events-cited": PlantedBug("I42", CitationChecker, "iter_premature", _always(iter(()))),
     "never-resent": PlantedBug("I15", Outbox, "reposition", _always(None)),
     "never-judged-again": PlantedBug("I15", RunApplier, "advance", _leave_blocked),
 }

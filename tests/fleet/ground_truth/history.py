@@ -17,7 +17,7 @@ from tests.fleet.ground_truth.world import World
 STEP_COUNT = 20
 
 #: The domain whose controller is stolen, by seed.
-STOLEN_DOMAINS = ("zone-a", "region", "island", "region", "zone-b")
+STOLEN_DOMAINS = ("zone-a", "region", "global", "island", "region", "zone-b")
 
 #: The number of attacks before the revocation, before the replacement, after it, and after the fleet has recovered.
 ATTACKS_PER_PHASE = 2
@@ -84,15 +84,17 @@ def run_theft_history(world: World, seed: int) -> None:
     """
     rng, domain = random.Random(f"theft {seed}"), STOLEN_DOMAINS[seed % len(STOLEN_DOMAINS)]
     world.carry_bundle("region")
-    move_node_out_of(world, domain)
+    if domain in PARENTS:
+        move_node_out_of(world, domain)
     world.advance(1)
-    prelude = rng.choice((world.back_up, world.fail_over, world.restore))
+    prelude = rng.choice((world.change_key, world.fail_over, world.restore))
     print(prelude.__name__, affected := rng.choice((domain, PARENTS.get(domain, domain))))
     prelude(affected)
     world.advance(rng.choice(PAUSES_S))
     print("steal", domain)
     theft = Theft(world, domain, rng)
-    for response in (theft.revoke, theft.replace, world.come_to_rest):
+    responses = (theft.revoke, theft.replace) if domain in PARENTS else (theft.replace_root,)
+    for response in (*responses, world.come_to_rest):
         for _ in range(ATTACKS_PER_PHASE):
             _run_fault_beside_theft(world, rng, domain)
             theft.attack()

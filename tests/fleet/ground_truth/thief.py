@@ -57,6 +57,8 @@ class Theft:
         self._kept: set[str] = set()
         #: For each host that knows of the revocation, the markers that it may still show.
         self._allowed: dict[str, set[str]] = {}
+        if domain not in PARENTS:
+            world.back_up(domain)
         world.advance(1)
         self._time = datetime.now(UTC).isoformat()
         world.stop(domain)
@@ -97,6 +99,14 @@ class Theft:
             world.carry_bundle(domain)
         self._set_version(world.controllers[domain], AFTER_REPLACEMENT, code=0)
 
+    def replace_root(self) -> None:
+        """Restores the root's last backup with new keys, which also revokes the stolen ones."""
+        root = self._fleet.root
+        theft.replace_root(self._fleet, self._world.backups[root.name].file)
+        self._allowed[root.name] = set()
+        root.confirm_membership()
+        self._set_version(root, AFTER_REPLACEMENT, code=0)
+
     def _start_parent(self) -> Controller:
         parent = self._world.controllers[PARENTS[self._domain]]
         if not parent.is_running:
@@ -130,7 +140,8 @@ class Theft:
             (3, self._use_stolen_ca, controllers),
             (3, self._intercept, [name for name in clients if name != "island"]),
             (3, self._send_bundle, peers),
-            (2, self._write_outside, outside),
+            (1, self._write_outside, outside),
+            (3, self._configure_node, [MOVED_NODE] if outside and not self._allowed else []),
             (1, self._restart_in_incarnation, [get_generation_end("1"), LAST_INCARNATION]),
         ]
         _, attack, targets = self._rng.choice(
@@ -180,17 +191,23 @@ class Theft:
                 raise FalseClaim(f"theft: {target} imports a bundle of the revoked host")
 
     def _write_outside(self, domain: str) -> None:
-        """Signs a policy in another domain, and an override for the node that has left the stolen domain."""
+        """Signs a policy in another domain."""
         marker = self._markers[-1]
 
         def write(proposal: Proposal) -> None:
             sign = partial(proposal.write, principal="user:alice")
             sign(domain, f"policies/{marker}", EXISTENCE, EXISTENCE.message(exists=True))
             sign(domain, f"policies/{marker}", POLICY, policy_pb2.PolicySpec(version=marker))
-            override = node_pb2.DesiredState(target_version=marker)
-            sign(self._domain, f"nodes/{MOVED_NODE}", DESIRED_STATE, override)
 
         theft.commit(self._fleet, self._host, write)
+
+    def _configure_node(self, node_id: str) -> None:
+        """Signs an override for a node that has left the stolen domain."""
+        key = self._domain, f"nodes/{node_id}", DESIRED_STATE
+        override = node_pb2.DesiredState(target_version=self._markers[-1])
+        theft.commit(
+            self._fleet, self._host, lambda p: p.write(*key, override, principal="user:alice")
+        )
 
     def _restart_in_incarnation(self, incarnation: str) -> None:
         """Claims counters that would outrank the replacement, in streams and in the agents' fences."""

@@ -298,6 +298,11 @@ class World:
             self.advance(1)
             self._check_replica(self.controllers[domain], standby_address)
 
+    def change_key(self, domain: str) -> None:
+        """Performs a planned key change."""
+        self.controllers[domain].change_key()
+        self.carry_bundle("island")
+
     def back_up(self, domain: str) -> None:
         file = self.fleet.directory / f"{domain}-{time.time_ns()}.age"
         if not self.controllers[domain].ctl("backup create --out", file, code=None).code:

@@ -48,3 +48,13 @@ def test_no_restore_silently_restores_trust() -> None:
     assert summary.figures.reinstated > FLEETS / 2
     assert summary.figures.admissions > FLEETS / 8
     assert summary.figures.bundles > FLEETS
+
+
+@pytest.mark.timeout(900)
+def test_every_theft_is_contained() -> None:
+    summary = run_campaign(0, FLEETS, scenario="theft")
+
+    assert not summary.failures, "\n".join(map(str, summary.failures[:FAILURES_SHOWN]))
+    assert not summary.missing_pairs
+    assert summary.figures.attacks > 4 * FLEETS
+    assert summary.figures.attacks_after_revocation > FLEETS

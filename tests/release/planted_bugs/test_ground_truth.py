@@ -1,8 +1,9 @@
-"""The ground-truth test finds each way of inferring a status without evidence."""
+"""The ground-truth test finds each way of inferring a status without evidence, and of trusting a thief."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 from unittest import mock
@@ -13,7 +14,7 @@ from controller.fleet.assignment.states import StepObservation
 from federation.state.state import FederationState
 from tests.fleet.fleet import Fleet
 from tests.fleet.ground_truth.claims import FalseClaim
-from tests.fleet.ground_truth.history import run_history
+from tests.fleet.ground_truth.history import run_history, run_theft_history
 from tests.fleet.ground_truth.world import World
 from tests.fleet.runtime import simulated_hosts
 
@@ -30,6 +31,7 @@ class PlantedBug(NamedTuple):
     claim_pattern: str
     #: The seed that found the bug last. Starting there only saves time.
     first_seed: int
+    history: Callable[[World, int], None] = run_history
 
 
 def find_last_arrival_ms(state: FederationState, controller: str, *_: object) -> int:
@@ -82,6 +84,18 @@ BUGS = {
         "updated count|completed|step",
         1,
     ),
+    "revoked-host-signs-bundles": PlantedBug(
+        {"controller.sync.bundle.authentication._check_trusted": lambda *_, **__: None},
+        "theft",
+        1,
+        run_theft_history,
+    ),
+    "thief-follows-node": PlantedBug(
+        {"federation.writes.placement._may_copy_late": lambda *_: True},
+        "theft",
+        0,
+        run_theft_history,
+    ),
 }
 
 
@@ -95,13 +109,14 @@ def test_a_history_exposes_the_bug(
     for target, replacement in bug.replacements.items():
         monkeypatch.setattr(target, replacement)
     for seed in range(bug.first_seed, bug.first_seed + SEEDS_PER_BUG):
-        if re.match(bug.claim_pattern, false_claim := find_false_claim(tmp_path / str(seed), seed)):
+        false_claim = find_false_claim(bug.history, tmp_path / str(seed), seed)
+        if re.match(bug.claim_pattern, false_claim):
             print(f"{name}: found by seed {seed}: {false_claim}")
             return
     pytest.fail(f"none of {SEEDS_PER_BUG} histories exposed the bug")
 
 
-def find_false_claim(directory: Path, seed: int) -> str:
+def find_false_claim(history: Callable[[World, int], None], directory: Path, seed: int) -> str:
     """Runs a history in a new fleet, and returns its first false claim, or "" if there is none."""
     directory.mkdir()
     with (
@@ -111,7 +126,7 @@ def find_false_claim(directory: Path, seed: int) -> str:
     ):
         fleet.init()
         try:
-            run_history(World(fleet, patch), seed)
+            history(World(fleet, patch), seed)
         except FalseClaim as error:
             return str(error).splitlines()[0]
     return ""

@@ -10,6 +10,7 @@ from tests.simulation.disasters.play import play_disaster
 from tests.simulation.mix import SHARES
 from tests.simulation.planted import PLANTED, planted
 from tests.simulation.run import simulate, simulate_rollouts
+from tests.simulation.theft.play import play_theft
 from tests.simulation.world import InvariantViolated
 
 #: Number of seeds within which a deliberate bug must be found. The rarest appears in one of 300, most in the first
@@ -56,6 +57,9 @@ OF_ROLLOUTS = {f"I{number}" for number in (18, 19, 20, *range(24, 30), *range(34
 
 #: The invariants that the disaster scenario checks.
 OF_DISASTERS = {f"I{number}" for number in range(30, 34)}
+
+#: The invariants that the theft scenario checks.
+OF_THEFTS = {"I40", "I41", "I42"}
 
 #: The fault kinds that a bug or an invariant needs besides partitions and transfers. Its fleets have only these.
 NEEDED_FAULTS = {
@@ -106,6 +110,8 @@ def test_planted_bug_is_detected_by_its_invariant(
     play = play_disaster if invariant in OF_DISASTERS else simulate
     if invariant in OF_ROLLOUTS:
         play = simulate_rollouts
+    if invariant in OF_THEFTS:
+        play = play_theft
     first = FIRST_SEEDS.get(name, 0)
     for seed in range(first, first + SEEDS_A_BUG):
         with planted(name):
