@@ -9,7 +9,14 @@ import pytest
 
 from controller.fleet.recovery import is_recovering
 from controller.fleet.state_view import find_node_placement
-from federation.events.aspects import EXISTENCE, NODE_SPEC, PLACEMENT, POLICY, STREAM_SEALED
+from federation.events.aspects import (
+    EXISTENCE,
+    KEY_GRANT,
+    NODE_SPEC,
+    PLACEMENT,
+    POLICY,
+    STREAM_SEALED,
+)
 from federation.events.identifiers import Key
 from federation.rules.restrictions import StreamLimit
 from federation.state.retirement import retirement_key
@@ -31,6 +38,7 @@ from tests.simulation.network import DOWN, UP
 from tests.simulation.replica import Decide
 from tests.simulation.retention import Retention
 from tests.simulation.run import come_to_rest
+from tests.simulation.theft.host import StolenHost
 from tests.simulation.world import InvariantViolated, World
 
 #: Time in which connected controllers get in sync, also over slow links.
@@ -115,6 +123,16 @@ class Story:
 
     def reconnect(self, child: Controller) -> None:
         self.fleet.network.clear(child.number)
+        self.wait()
+
+    def forge(self, stolen: Controller, victim: Controller, key: Key, *bodies: object) -> None:
+        """Writes with a copy of a controller's disk, and syncs that copy with `victim`."""
+        host = StolenHost(stolen)
+        for body in bodies:
+            self.submit(
+                host, partial(Proposal.write, **key._asdict(), body=body, principal="user:mallory")
+            )
+        host.connect(leader_of(victim))
         self.wait()
 
     def recover(self) -> None:
@@ -439,3 +457,24 @@ def test_an_air_gapped_zone_with_a_void_fork_learns_of_the_revocation() -> None:
     story.recover()
 
     assert story.list_names(zone, region.domain) == {"valid"}
+
+
+def test_a_zone_does_not_return_what_a_thief_has_signed_in_the_root_domain() -> None:
+    story = Story()
+    key = Key(story.root.domain, "policies/p", POLICY)
+    story.forge(story.region, story.zone, key, policy_pb2.PolicySpec(version="forged"))
+
+    assert leader_of(story.zone).state.blocked
+    assert not leader_of(story.region).state.siblings(key)
+    assert story.zone.is_in_sync
+
+
+def test_a_stolen_region_cannot_disconnect_its_zone_with_an_id_collision() -> None:
+    story = Story()
+    root, region, zone = story.fleet.controllers
+    grant = facts_pb2.KeyGrant(controller=root.name, domain=zone.domain)
+    story.forge(region, root, Key(zone.domain, f"controllers/{root.name}", KEY_GRANT), grant)
+    story.replace(root, region)
+    story.rename_node(zone, "after the theft")
+
+    assert story.list_names(root, zone.domain) == {"after the theft"}

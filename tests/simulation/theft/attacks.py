@@ -40,7 +40,6 @@ class Thief:
 
     def __init__(self, original: Controller, *, is_destructive: bool) -> None:
         self._original, self._fleet, self._world = original, original.fleet, original.fleet.world
-        self._fleet.history.forgetful.add(original.name)
         self._host = StolenHost(original)
         self._stolen_incarnation = self._host.incarnation
         self._count = 0

@@ -37,6 +37,7 @@ class StolenHost(Controller):
 
     def __init__(self, original: Controller) -> None:
         super().__init__(original.fleet, original.number, original.parent)
+        self.fleet.history.forgetful.add(self.name)
         disk = self.fleet.backups.take(original)
         self.log.restore(disk.log)
         self.incarnation = disk.incarnation

@@ -73,8 +73,9 @@ class TheftObserver:
                 raise InvariantViolated("I41", f"{effect}, outside the stolen subtree")
             if write.principal in self._stored_late:
                 raise InvariantViolated("I40", f"{effect}, which arrived after the revocation")
-        elif write.aspect == "stream_sealed" and not write.body().positions_only:
-            if (kept := self._record.kept.get(write.body().reason)) is not None:
+        elif write.aspect == "stream_sealed":
+            kept = self._record.kept.get(write.body().reason)
+            if kept is not None and not write.body().positions_only:
                 self._kept = kept if self._kept is None else self._kept & kept
 
     def check_at_rest(self) -> None:
