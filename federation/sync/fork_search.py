@@ -254,7 +254,14 @@ def resolves_forks(
 
 def get_revoked_end(state: FederationState, stream: StreamId) -> StreamLimit | None:
     """Returns the position at which a stream was revoked, or None. Its chain hash alone decides between forks."""
-    return state.validity.restrictions.revoked_end(stream, state.authority.is_within)
+    validity, tree = state.validity, state.authority
+    if stream in validity.discovered.contradicted and tree.get_path(stream.domain) is None:
+        # The wrong fork also contains the domain's declaration, so only the writer's position in the tree is known.
+        writer_domain = state.keys.find_domain(stream.origin.controller) or ""
+        return validity.restrictions.revoked_end(
+            stream, lambda _, revoked_domain: tree.is_within(writer_domain, revoked_domain)
+        )
+    return validity.restrictions.revoked_end(stream, tree.is_within)
 
 
 def compare(

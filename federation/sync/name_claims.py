@@ -17,7 +17,7 @@ from federation.state.state import FederationState
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from federation.writes.proposal import Proposal
-from federation.writes.receipt import MAX_RUN_BYTES, Receipt
+from federation.writes.receipt import MAX_RUN_BYTES, Receipt, is_signed_by_revoked_key
 from federation.writes.run_verification import RunVerification, try_decode_run
 from souverix.internal.v1 import event_pb2, facts_pb2
 
@@ -119,7 +119,9 @@ def _extract_claims(
     if writes is None:
         writes = try_decode_run(stream, run, run.events[:], state.decoder) or []
     claims = [write for write in writes if write is not None and write.aspect in _CLAIMING_ASPECTS]
-    limit = state.limit(stream) if claims else None
+    if not claims or is_signed_by_revoked_key(state, stream, run.seal.key_id):
+        return []
+    limit = state.limit(stream)
     return [claim for claim in claims if limit is None or claim.sequence <= limit.last]
 
 

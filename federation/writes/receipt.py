@@ -384,7 +384,7 @@ def _permanent_rejection_reason(
         return ""
     is_in_tree = table.get_path(stream.domain) is not None
     if not is_in_tree or is_above_writer(state, stream):
-        return KEY_NOT_VALID if _is_signed_by_revoked_key(state, stream, key_id) else ""
+        return KEY_NOT_VALID if is_signed_by_revoked_key(state, stream, key_id) else ""
     reason = keys.check_entitlement(stream, stream.domain, last_sequence, key_id, table)
     if reason not in (KEY_SUPERSEDED, KEY_NOT_VALID):
         return ""
@@ -409,7 +409,7 @@ def is_above_writer(state: FederationState, stream: StreamId) -> bool:
     )
 
 
-def _is_signed_by_revoked_key(state: FederationState, stream: StreamId, key_id: str) -> bool:
+def is_signed_by_revoked_key(state: FederationState, stream: StreamId, key_id: str) -> bool:
     """Returns whether a revoked key has signed a stream of an unrevoked incarnation, such as its replacement's."""
     keys, (controller, incarnation) = state.keys, stream.origin
     domains = keys.find_domains_of_key(controller, key_id)

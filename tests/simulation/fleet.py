@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from federation.events.aspects import GENESIS
 from federation.events.clock import MAX_AHEAD_MS, ms_to_hlc
 from federation.events.codec import stream_from_message
-from federation.events.identifiers import Origin
+from federation.events.identifiers import Origin, StreamId
 from federation.events.incarnations import FIRST_INCARNATION, choose_restored_incarnation
 from federation.rules.root_succession import genesis_message
 from federation.state.applied import AppliedCommit
@@ -398,6 +398,14 @@ class Fleet:
         root = self.root.leader or max(self.root.replicas, key=lambda each: each.token)
         is_named = domain in root.state.authority.retired
         return is_named or (at is not None and self.is_retired(at.parent_domain))
+
+    def is_misdelivered(self, stream: StreamId, holder: Controller) -> bool:
+        """Returns whether a thief has pushed a stream to a controller on another branch, which must not apply it."""
+        if stream not in self.history.theft.streams:
+            return False
+        owner = self.controller_of_domain[stream.domain]
+        first, second = (set(self.network.path(each.number, 0)) for each in (owner, holder))
+        return not (first <= second or second <= first)
 
     def count_commits(self) -> int:
         """Returns the total length of all logs."""

@@ -179,10 +179,8 @@ def _check_level(fleet: Fleet, states: dict[str, FederationState]) -> None:
             _fail("I15", f"{child.name} is not in sync with its parent")
     for controller in fleet.members:
         for stream, held in states[controller.name].streams.items():
-            if stream in fleet.history.theft.streams and stream.domain not in shared_domains(
-                fleet, controller
-            ):
-                continue  # The thief has pushed a sibling's events, which must never be applied here.
+            if fleet.is_misdelivered(stream, controller):
+                continue
             limit = states[controller.name].limit(stream)
             due = held.received if limit is None else min(held.received, limit.last)
             if held.applied != due and not is_blocked_by_collision(states[controller.name], stream):

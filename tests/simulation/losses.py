@@ -16,7 +16,7 @@ from itertools import chain
 from federation.events.codec import EventDecoder, Write, stream_from_message
 from federation.events.identifiers import Lane, StreamId
 from souverix.internal.v1 import event_pb2, facts_pb2
-from tests.simulation.fleet import Fleet, leader_of
+from tests.simulation.fleet import Controller, Fleet, leader_of
 from tests.simulation.history import WriteId, identify
 from tests.simulation.world import InvariantViolated
 
@@ -47,10 +47,10 @@ def check_losses(fleet: Fleet) -> None:
         accounted = fleet.history.add_superseded(current)
         repairs = (commit for commit in log.commits if commit.repair.adopted)
         commits = chain(log.commits, map(state.validity.truncations.filter_commit, repairs))
-        reported |= _require_reports(member.name, commits, accounted, reports)
+        reported |= _require_reports(member, commits, accounted, reports)
         # A pruned write stays superseded if its successor is voided later.
         accounted |= fleet.history.add_superseded(reported)
-        reported |= _require_reports(member.name, log.complete, accounted, reports)
+        reported |= _require_reports(member, log.complete, accounted, reports)
     fleet.history.figures.dropped = len(reported)
     if fleet.history.repairs == 1:
         _check_needless_conflicts(fleet)
@@ -75,7 +75,7 @@ def _check_needless_conflicts(fleet: Fleet) -> None:
 
 
 def _require_reports(
-    holder: str,
+    holder: Controller,
     commits: Iterable[event_pb2.Commit],
     accounted: set[WriteId],
     reports: list[facts_pb2.DroppedEvents],
@@ -85,12 +85,13 @@ def _require_reports(
     for stream, write in iter_writes(commits):
         if stream.lane is Lane.AUDIT or write.aspect in ("dropped_events", "key_retirement"):
             continue  # I12 covers audit entries. A lost report or key retirement is written again.
-        if (name := identify(stream.domain, write)) in accounted:
+        name = identify(stream.domain, write)
+        if name in accounted or holder.fleet.is_misdelivered(stream, holder):
             continue
         if not is_reported(reports, stream.domain, write):
             raise InvariantViolated(
                 "I16",
-                f"{holder} has lost {write.aspect} {name} ({stream} {write.sequence}), and nobody was told",
+                f"{holder.name} has lost {write.aspect} {name} ({stream} {write.sequence}), and nobody was told",
             )
         reported.add(name)
     return reported

@@ -125,15 +125,13 @@ class Story:
         self.fleet.network.clear(child.number)
         self.wait()
 
-    def forge(self, stolen: Controller, victim: Controller, key: Key, *bodies: object) -> None:
+    def forge(self, stolen: Controller, victim: Controller, key: Key, body: object) -> None:
         """Writes with a copy of a controller's disk, and syncs that copy with `victim`."""
         host = StolenHost(stolen)
-        for body in bodies:
-            self.submit(
-                host, partial(Proposal.write, **key._asdict(), body=body, principal="user:mallory")
-            )
-        host.connect(leader_of(victim))
-        self.wait()
+        self.submit(host, lambda p: p.write(*key, body, principal="user:mallory"))
+        with mock.patch("tests.simulation.endpoint.BUSY", 0):
+            host.connect(leader_of(victim))
+            self.wait()
 
     def recover(self) -> None:
         """Ends all faults, and checks all invariants."""
@@ -478,3 +476,16 @@ def test_a_stolen_region_cannot_disconnect_its_zone_with_an_id_collision() -> No
     story.rename_node(zone, "after the theft")
 
     assert story.list_names(root, zone.domain) == {"after the theft"}
+
+
+def test_a_zone_recovers_its_declaration_from_a_stream_that_a_thief_has_forked() -> None:
+    story = Story()
+    root, region, zone = story.fleet.controllers
+    key, genuine = Key(zone.domain, "policies/p", POLICY), policy_pb2.PolicySpec(version="genuine")
+    story.disconnect(zone)
+    story.forge(region, zone, key, policy_pb2.PolicySpec(version="forged"))
+    story.submit(region, lambda p: p.write(*key, genuine, principal=PRINCIPAL))
+    story.replace(root, region)
+    story.recover()
+
+    assert key.read(leader_of(zone).state) == genuine

@@ -30,6 +30,9 @@ FAR_AHEAD = 10**9
 #: Share of attacks before which the thief chooses another incarnation and key.
 NEW_IDENTITY = 0.3
 
+#: Share of visits in which the thief forwards altered events of other controllers.
+ALTERING = 0.4
+
 
 class Thief:
     """Attacks the neighbors of a stolen controller.
@@ -75,10 +78,8 @@ class Thief:
             return
         figures.attacks += 1
         figures.attacks_after_revocation += peer.state.theft.knows_of_revocation
-        if self._world.happens(0.6):
-            self._host.connect(peer)
-        else:
-            self._host.send_bundle(peer)
+        deliver = self._host.connect if self._world.happens(0.6) else self._host.send_bundle
+        deliver(peer, alters_runs=self._world.happens(ALTERING))
 
     def _change_identity(self) -> None:
         host, stolen, chance = self._host, self._stolen_incarnation, self._world.chance

@@ -28,9 +28,6 @@ from tests.simulation.theft.record import THIEF
 #: How long the thief keeps a connection open. Halfway through, it pushes runs that the peer has not asked for.
 VISIT_MS = 120
 
-#: Share of visits in which the thief forwards altered events of other controllers.
-ALTERING = 0.4
-
 
 class StolenHost(Controller):
     """A copy of a controller's disk. The fleet does not count it as a member, and no fault or check applies to it."""
@@ -63,7 +60,7 @@ class StolenHost(Controller):
     def dial_soon(self) -> None:
         """Does nothing, because the thief decides when to connect."""
 
-    def connect(self, peer: Replica) -> None:
+    def connect(self, peer: Replica, *, alters_runs: bool = False) -> None:
         """Dials the parent, or intercepts a child's call, and syncs for a while."""
         world, other = self.fleet.world, peer.controller
         world.trace(f"the thief connects to {other.name}")
@@ -78,16 +75,16 @@ class StolenHost(Controller):
             replica.endpoints[-1].start()
         own_end = self.process.endpoints[-1]
         assert isinstance(own_end, _ThiefEnd)
-        if world.happens(ALTERING):
+        if alters_runs:
             own_end.greeting = self._alter_missing_runs(peer)
         world.after(VISIT_MS // 2, lambda: own_end.push(self._list_own_missing_runs(peer)))
         world.after(VISIT_MS, connection.cut)
 
-    def send_bundle(self, peer: Replica) -> None:
+    def send_bundle(self, peer: Replica, *, alters_runs: bool = False) -> None:
         """Gets a bundle imported: an ordinary one, or one with only altered runs or only the thief's runs."""
         world = self.fleet.world
         bundle = export_bundle(self.process, peer.controller, {})
-        if world.happens(ALTERING) and (runs := self._alter_missing_runs(peer)):
+        if alters_runs and (runs := self._alter_missing_runs(peer)):
             bundle = bundle._replace(runs=runs)
         elif world.happens(0.5):
             bundle = bundle._replace(runs=self._list_own_missing_runs(peer))
