@@ -59,6 +59,7 @@ from tests.simulation.fleet import Controller, Fleet, leader_of
 from tests.simulation.history import REPAIR
 from tests.simulation.replica import Decide
 from tests.simulation.simulated_log import SimulatedLog
+from tests.simulation.theft.record import THIEF
 from tests.simulation.world import InvariantViolated
 
 PRINCIPAL = "user:operator"
@@ -271,7 +272,9 @@ def _accept_batches(at: Controller, domain: str) -> Iterator[Action]:
             continue
         writes = (write for run in progress.waiting for write in run.writes if write)
         if not all(
-            at.fleet.history.wrote((stream_from_message(stream), w.sequence), w.raw) for w in writes
+            at.fleet.history.wrote((stream_from_message(stream), w.sequence), w.raw)
+            and not w.principal.startswith(THIEF)
+            for w in writes
         ):
             continue  # The operator first confirms who wrote the batch.
         decision = facts_pb2.UnappliedBatchDecision(
