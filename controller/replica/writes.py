@@ -7,7 +7,7 @@ it.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
@@ -40,7 +40,7 @@ from federation.rules.authority import WriteDecision, WriteRoute
 from federation.state.requests import request_digest
 from federation.state.state import FederationState
 from federation.writes.forwarded_requests import ForwardedRequests
-from federation.writes.proposal import Proposal, is_preempted
+from federation.writes.proposal import Proposal, can_escape_preemption, is_preempted
 from souverix.telemetry.port import NOOP_TELEMETRY, Telemetry
 from souverix.v1 import receipt_pb2
 
@@ -180,7 +180,9 @@ class Writer:
         telemetry: Telemetry = NOOP_TELEMETRY,
         authorizer: Authorizer | None = None,
         arrivals: WriteArrivalWaiter | None = None,
+        start_incarnation: Callable[[], Awaitable[object]] | None = None,
     ) -> None:
+        self._start_incarnation = start_incarnation
         self._arrivals = arrivals
         self._authorizer = authorizer
         self._telemetry = telemetry
@@ -210,10 +212,16 @@ class Writer:
             )
         journal = self._journal()
         with self._telemetry.span("write.commit") as span:
-            commit_result = await journal.submit(
-                lambda proposal: self._decide_traced(span.context, call, journal, proposal),
-                span.context,
-            )
+            try:
+                commit_result = await journal.submit(
+                    lambda proposal: self._decide_traced(span.context, call, journal, proposal),
+                    span.context,
+                )
+            except WritePreempted:
+                can_escape = not call.validate_only and can_escape_preemption(self._state)
+                if can_escape and self._start_incarnation is not None:
+                    await self._start_incarnation()  # Raises a retryable error.
+                raise
         decision = commit_result.value
         if decision.forward_to:
             try:

@@ -89,6 +89,16 @@ def is_preempted(state: FederationState, key: Key, origin: Origin) -> bool:
     return any(has_seen(sibling.context, origin, sequence) for sibling in state.siblings(key))
 
 
+def can_escape_preemption(state: FederationState) -> bool:
+    """Returns whether a preempted controller should start a new incarnation, which no existing context can cite.
+
+    Only an ancestor can preempt it. Once that ancestor is revoked, it cannot repeat the claim, but an honest write may
+    have inherited the claim.
+    """
+    ancestors = state.authority.list_upstream_controllers(state.controller)
+    return any(map(state.validity.restrictions.revoked_incarnation, ancestors))
+
+
 class BuiltCommit(NamedTuple):
     """A finished commit: its serialized bytes, its message, and its decoded runs for `FederationState.apply`."""
 

@@ -104,6 +104,21 @@ def test_a_write_that_would_be_ignored_fails(fleet: Fleet) -> None:
     assert "WRITE_PREEMPTED" in zone.ctl("delete role-binding zone/door", code=None).err
 
 
+def test_a_zone_escapes_a_forged_context_that_outlasts_the_revocation(fleet: Fleet) -> None:
+    region = fleet.add_controller("region", level="regional")
+    create_binding(zone := fleet.add_controller("zone", region))
+    forge_context(fleet, region, zone)
+    theft.rebuild(fleet, region)
+
+    if zone.ctl("delete role-binding zone/door", code=None).code:
+        fleet.advance(seconds=10)
+        zone.ctl("delete role-binding zone/door")
+    fleet.advance(seconds=10)
+
+    assert not has_binding(zone)
+    assert not has_binding(fleet.root)
+
+
 @pytest.mark.parametrize("is_air_gapped", [False, True])
 def test_a_full_stream_does_not_hold_back_other_streams(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch, is_air_gapped: bool

@@ -40,6 +40,7 @@ FIRST_SEEDS = {
     "parents-uncompared": 112,
     "passed-on-forgotten": 66,
     "pruned-at-once": 4,
+    "pruned-runs-unverified": 7,
     "refused-takes-place": 84,
     "seals-unverified": 24,
     "slots-never-freed": 27,
@@ -49,6 +50,7 @@ FIRST_SEEDS = {
     "strategy-turns-winners": 164,
     "terms-unchecked": 10,
     "terms-unranked": 80,
+    "thief-follows-node": 22,
     "versions-refused": 11,
 }
 

@@ -15,12 +15,13 @@ from functools import partial
 from controller.fleet.recovery import is_recovering
 from controller.fleet.state_view import find_node_placement
 from controller.replica.genesis import create_later_genesis
+from federation.errors import WritePreempted
 from federation.events import aspects
 from federation.events.identifiers import Key
 from federation.state.state import FederationState
 from federation.sync.arrivals import find_positions_before
 from federation.writes.placement import move_node
-from federation.writes.proposal import Proposal
+from federation.writes.proposal import Proposal, can_escape_preemption, is_preempted
 from federation.writes.root_replacement import (
     get_genesis_key,
     is_genesis_pending,
@@ -176,13 +177,25 @@ class _Story:
             self._list_path(self._fleet.controller_of_domain[domain])
         )
 
-        def write(proposal: Proposal) -> None:
-            if domain in proposal.state.authority.records:
-                body = policy_pb2.PolicySpec(version=str(self._world.now_ms))
-                proposal.write(domain, POLICY, aspects.POLICY, body, principal=PRINCIPAL)
+        self._write_policy(writer, domain, str(self._world.now_ms))
 
-        if writer.leader is not None:
-            writer.leader.submit(write, lambda *_: None)
+    def _write_policy(self, writer: Controller, domain: str, version: str) -> None:
+        """Writes the attacked policy as the API does, and retries if that starts a new incarnation."""
+        key, leader = Key(domain, POLICY, aspects.POLICY), writer.leader
+        if leader is None or domain not in leader.state.authority.records:
+            return
+
+        def write(proposal: Proposal) -> None:
+            if is_preempted(proposal.state, key, proposal.identity.origin):
+                raise WritePreempted(f"{key} has a forged context")
+            proposal.write(*key, policy_pb2.PolicySpec(version=version), principal=PRINCIPAL)
+
+        def done(value: None, error: Exception | None) -> None:
+            if isinstance(error, WritePreempted) and can_escape_preemption(leader.state):
+                leader.later(0, leader.forgot, leader.identity.incarnation)
+                self._world.after(RETRY_MS, self._write_policy, writer, domain, version)
+
+        leader.submit(write, done)
 
     def _disconnect_victim(self) -> None:
         """The thief has taken the host itself. Otherwise, it keeps running, and its streams fork."""
@@ -344,17 +357,12 @@ class _Story:
             if each.domain in self._record.subtree
         }
 
-        def write(writer: Controller, proposal: Proposal) -> None:
-            for key in (key for key, path in paths.items() if writer in path):
-                proposal.write(
-                    *key, policy_pb2.PolicySpec(version=writer.name), principal=PRINCIPAL
-                )
-
-        for each in self._fleet.controllers:
-            leader_of(each).submit(partial(write, each), lambda *_: None)
-            if each.parent is not None:
-                self._fleet.network.block(each.number, (UP, DOWN))
-        self._wait(RETRY_MS)
+        for each in self._fleet.controllers[1:]:
+            self._fleet.network.block(each.number, (UP, DOWN))
+        for key, path in paths.items():
+            for writer in path:
+                self._write_policy(writer, key.domain, writer.name)
+            self._world.run_until(self._world.now_ms + 2 * RETRY_MS)
         self._mix.faults.heal()
         follow_attention_items(self._fleet, partial(come_to_rest, self._world, self._fleet))
         for key, path in paths.items():
