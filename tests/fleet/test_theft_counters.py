@@ -110,9 +110,7 @@ def test_a_zone_escapes_a_forged_context_that_outlasts_the_revocation(fleet: Fle
     forge_context(fleet, region, zone)
     theft.rebuild(fleet, region)
 
-    if zone.ctl("delete role-binding zone/door", code=None).code:
-        fleet.advance(seconds=10)
-        zone.ctl("delete role-binding zone/door")
+    zone.ctl("delete role-binding zone/door")
     fleet.advance(seconds=10)
 
     assert not has_binding(zone)

@@ -87,13 +87,13 @@ BUGS = {
     "revoked-host-signs-bundles": PlantedBug(
         {"controller.sync.bundle.authentication._check_trusted": lambda *_, **__: None},
         "theft",
-        1,
+        3,
         run_theft_history,
     ),
-    "thief-follows-node": PlantedBug(
-        {"federation.writes.placement._may_copy_late": lambda *_: True},
+    "stolen-ca-issues-users": PlantedBug(
+        {"controller.auth.client_identity.CertificateAuthenticator._check_domain": lambda *_: None},
         "theft",
-        0,
+        3,
         run_theft_history,
     ),
 }
