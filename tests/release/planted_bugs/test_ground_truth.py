@@ -21,6 +21,7 @@ from tests.fleet.runtime import simulated_hosts
 #: Number of seeds within which a bug must be found.
 SEEDS_PER_BUG = 30
 
+AUTHENTICATOR = "controller.auth.client_identity.CertificateAuthenticator"
 RECORDER = "controller.nodelink.connectivity.ConnectivityRecorder"
 
 
@@ -91,7 +92,7 @@ BUGS = {
         run_theft_history,
     ),
     "stolen-ca-issues-users": PlantedBug(
-        {"controller.auth.client_identity.CertificateAuthenticator._check_domain": lambda *_: None},
+        {f"{AUTHENTICATOR}._reject_downstream_user": lambda *_: None},
         "theft",
         3,
         run_theft_history,
