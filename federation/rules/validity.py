@@ -179,13 +179,22 @@ class ValidityChecker:
     def invalidations_to_preload(self) -> KnownInvalidations:
         """Returns the invalidations to preload for the next replay, if the state is not final.
 
-        If the records or truncations have changed, contradicted streams are omitted so that they are re-evaluated.
+        A contradicted stream is re-evaluated if the truncations or the revocations that cover it have changed.
+        Other records must not count: the stream itself may contain them, and replays would then alternate forever.
         """
-        is_unchanged = (
-            self.discovered.records == self.preloaded.records
-            and self.discovered.truncations == self.preloaded.truncations
-        )
-        contradicted_streams = self.discovered.contradicted if is_unchanged else set()
+        discovered, preloaded, aspect = self.discovered, self.preloaded, aspects.STREAM_SEALED
+        changed = discovered.records.get(aspect, set()) ^ preloaded.records.get(aspect, set())
+        revocations = [aspect.message.FromString(body) for body in changed]
+        contradicted_streams = {
+            stream
+            for stream in discovered.contradicted
+            if discovered.truncations == preloaded.truncations
+            and not any(
+                each.controller == stream.origin.controller
+                and each.incarnation >= stream.origin.incarnation
+                for each in revocations
+            )
+        }
         return KnownInvalidations(
             self.discovered.records, contradicted_streams, self.discovered.truncations
         )

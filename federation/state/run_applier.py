@@ -18,7 +18,7 @@ from federation.rules.acceptance import (
     is_domain_pending,
 )
 from federation.rules.authority import AuthorityTable
-from federation.rules.keys import KEY_NOT_VALID, KeyRing
+from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, KeyRing
 from federation.rules.streams import ReceivedRun, StreamState
 from federation.rules.validity import FINAL_REASONS, ValidityChecker
 from federation.state.applied import AppliedCommit
@@ -106,6 +106,9 @@ class RunApplier:
                 self.voided.add_unapplied(stream, state)
                 waiting.clear()
                 self.blocked.discard(stream)
+            elif reason == KEY_SUPERSEDED and self.authority.get_path(stream.domain) is None:
+                # No operator can accept these events, and an ID collision can keep them from their writer.
+                self.voided.add_unapplied(stream, state)
 
     def _adopt_later_declaration(self, stream: StreamId, state: StreamState) -> bool:
         """Adds the stream's domain to the tree if one of its waiting events validly declares it.

@@ -3,7 +3,7 @@
 An event is void if it follows the end of a revoked stream, whether it arrived before or after the revocation. An honest
 controller's event is void too while it waits for a voided grant. For example, a revocation voids the registration of a
 zone by its region. The zone's events then have no effect until it is registered again, which removes them from the
-report.
+report. The same applies to a domain whose declaration a key retirement has missed.
 """
 
 from __future__ import annotations

@@ -177,6 +177,21 @@ def test_a_key_change_keeps_lost_events_that_only_a_child_has(air_gapped: tuple[
     assert story.list_names(story.root, region.domain) == {"lost"}
 
 
+def test_a_domain_that_a_key_change_has_missed_is_reported_if_its_id_is_reused() -> None:
+    story = Story()
+    region, zone = story.region, story.zone
+    story.back_up(region, zone)
+    story.declare(zone, "rack", zone.domain)
+    story.disconnect(region)
+    story.roll_back(region, zone)
+    story.declare(region, "rack", region.domain)
+    story.submit(region, partial(grant_key, child=zone))
+
+    story.recover()
+
+    assert any(report.domain == "rack" and report.count for report in list_reports(story.fleet))
+
+
 def test_a_recovery_does_not_wait_for_events_that_were_voided_since_its_target() -> None:
     story = Story()
     region, backups = story.region, story.fleet.backups

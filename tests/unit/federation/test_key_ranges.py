@@ -424,3 +424,16 @@ def test_a_retirement_is_repeated_if_it_keeps_out_an_earlier_one(
     root.receive(region.name, own_runs(region)[-1])
 
     assert receipt(root, lost[0]) is Receipt.ACCEPTED
+
+
+def test_replay_ends_if_a_revocation_contradicts_the_stream_of_a_retirement(
+    root: MemoryController, region: MemoryController
+) -> None:
+    region.change_key(root)
+    region.write_policy("region-a", "v1")
+    root.receive_from(region)
+    last = own_runs(region)[-1]
+
+    root.expel(region.name, {stream_from_message(last.stream): (last.seal.sequence, bytes(32))})
+
+    assert root.replayed().winner(POLICY) is None

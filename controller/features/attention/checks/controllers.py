@@ -376,7 +376,7 @@ def _build_drop_condition(
             severity, advice = Severity.LOW, "All of them are automatic records"
         message = (
             f"{write.origin.controller} voided {count} of the events in domain {drop_record.domain} "
-            f"because a controller was revoked{event_list}. {advice}"
+            f"because a controller was revoked or its key was retired{event_list}. {advice}"
         )
     else:
         message = (
