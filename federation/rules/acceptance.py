@@ -84,7 +84,7 @@ def adopt_genesis(
 
     Returns whether they were installed.
     """
-    genesis = _read_valid_genesis(write, stream, keys)
+    genesis = read_valid_genesis(write, stream, keys)
     if genesis is None:
         return False
     keys.roots.adopt(genesis)
@@ -98,7 +98,7 @@ def is_genesis_run(
     stream: StreamId, seal: event_pb2.Seal, first_write: Write | None, keys: KeyRing
 ) -> bool:
     """Returns whether a run starts with a valid genesis, and is signed with the key that this genesis grants."""
-    genesis = _read_valid_genesis(first_write, stream, keys)
+    genesis = read_valid_genesis(first_write, stream, keys)
     message = seal_message(stream, seal.sequence, seal.chain_hash)
     return (
         genesis is not None
@@ -107,9 +107,10 @@ def is_genesis_run(
     )
 
 
-def _read_valid_genesis(
+def read_valid_genesis(
     write: Write | None, stream: StreamId, keys: KeyRing
 ) -> facts_pb2.Genesis | None:
+    """Returns the genesis in `write` if the root key has signed it for this stream, or else None."""
     if write is None or write.aspect != GENESIS:
         return None
     genesis: facts_pb2.Genesis = write.body()

@@ -4,22 +4,25 @@ A context can claim to supersede writes that do not exist yet. For example, a st
 cites the root's event 1,000,000,000, so that the merge would ignore the root's deletion of the binding. Such an event
 waits instead. Nobody inherits its context, and the zone's revocation voids it like any other unapplied event.
 
-Two kinds of citations never wait:
+Three kinds of citations never wait:
 
 - A citation of an incarnation that has ended, because a restore or revocation may have removed the event permanently.
-- A citation of the writer itself or of a downstream controller. A parent's stream could otherwise wait for a child's
-  void events, ahead of the revocation that voids them.
+- A citation of a key generation that has not been granted. Nobody can guess a future generation, and no revocation
+  would end an invented one, so an honest writer that inherits the citation would wait forever.
+- A citation of the writer itself or of the domain's own controller. A parent's stream could otherwise wait for a
+  child's void events, ahead of the revocation that voids them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from itertools import takewhile
 
 from federation.events.codec import Write
 from federation.events.identifiers import Origin, StreamId
+from federation.events.incarnations import FIRST_INCARNATION, get_generation
 from federation.rules.authority import AuthorityTable
+from federation.rules.keys import KeyRing
 from federation.rules.restrictions import StreamRestrictions
 from federation.rules.streams import StreamState
 from federation.state.stream_directory import StreamDirectory
@@ -33,12 +36,12 @@ class CitationChecker:
     directory: StreamDirectory
     authority: AuthorityTable
     restrictions: StreamRestrictions
+    keys: KeyRing
 
     def iter_premature(self, stream: StreamId, writes: Iterable[Write | None]) -> Iterator[int]:
         """Yields the sequence numbers of the writes that must wait for an upstream event."""
         domain, writer, lane = stream
-        path = reversed(self.authority.controllers_on_path(domain))
-        upstream = set(takewhile(writer.controller.__ne__, path))
+        upstream = set(self.authority.controllers_on_path(domain)[1:]) - {writer.controller}
         ended: set[Origin] = set()
         for write in filter(None, writes if upstream else ()):
             for dot in write.context:
@@ -54,8 +57,13 @@ class CitationChecker:
                 ended.add(origin)
 
     def _has_ended(self, origin: Origin) -> bool:
-        """Returns whether an incarnation is revoked, or has a successor. Unapplied events could be forged."""
+        """Returns whether an incarnation is ungranted, revoked or succeeded. Unapplied events could be forged."""
         controller, incarnation = origin
+        if get_generation(incarnation) not in (
+            FIRST_INCARNATION,
+            *self.keys.list_generations(controller),
+        ):
+            return True
         return incarnation <= self.restrictions.revoked_incarnation(controller) or any(
             stream.origin.incarnation > incarnation and self.streams[stream].applied
             for stream in self.directory.list_written_by(controller)

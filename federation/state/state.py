@@ -148,7 +148,11 @@ class FederationState:
         #: Detects events that have been invalidated retroactively.
         self.validity = ValidityChecker(controller, self.keys, self.authority, self.streams)
         self.citations = CitationChecker(
-            self.streams, self.stream_directory, self.authority, self.validity.restrictions
+            self.streams,
+            self.stream_directory,
+            self.authority,
+            self.validity.restrictions,
+            self.keys,
         )
         self._applier = RunApplier(
             controller, self.keys, self.authority, self.validity, self.voided, self.citations

@@ -32,7 +32,7 @@ class DivergenceTracker:
         self._open_streams: set[StreamId] = set()
         #: The local positions in upstream streams that were too short to show the child which fork is valid.
         self._incomplete_streams: dict[StreamId, int] = {}
-        #: IDs of this controller's own keys that signed events returned by the peer, but are not in the log yet.
+        #: IDs of this controller's or an ancestor's keys that signed events from the peer, but are not in the log yet.
         self.awaited_keys: set[str] = set()
         #: Streams in which the child is ahead and whose writer is unknown, so it could be upstream or downstream.
         self._unknown_writers: set[StreamId] = set()
@@ -119,16 +119,26 @@ class DivergenceTracker:
 
     def needs_new_comparison(self, *, tree_changed: bool) -> bool:
         """Returns whether new keys, domains or revocations require the positions to be compared again."""
-        keys, controller = self._state.keys, self._state.controller
         return (
             self._has_new_upstream_writer()
             or self._has_new_upstream_key()
             or self._has_revalidated_events()
             or self._has_completed_revoked_stream()
-            or any(keys.has_key(controller, key_id) for key_id in self.awaited_keys)
+            or self._has_awaited_key()
             or (tree_changed and self._has_unrecorded_collision)
             or (tree_changed and self._has_new_revocation())
             or (tree_changed and self._has_rejected_valid_events())
+        )
+
+    def _has_awaited_key(self) -> bool:
+        state = self._state
+        return any(
+            state.keys.has_key(writer, key_id)
+            for key_id in self.awaited_keys
+            for writer in (
+                state.controller,
+                *state.authority.list_upstream_controllers(state.controller),
+            )
         )
 
     def _has_revalidated_events(self) -> bool:

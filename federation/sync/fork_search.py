@@ -277,7 +277,7 @@ def compare(
 
     A parent's fork always wins. A child's fork is adopted once, because it may be the only copy of events that were
     lost locally. If that fork is later dropped, this controller reappends its own events from it. A child must present
-    a valid signature for its fork. A retired key may have been stolen, so its signature only lets a child add
+    a valid signature for its fork. A retired or revoked key may be stolen, so its signature only lets a child add
     events from before the key change, and never replace events.
 
     Repair terminates regardless of the order in which peers connect. A log drops a fork only after storing the first
@@ -305,15 +305,17 @@ def compare(
             revoked_limits[position] = limit
         else:
             diverged_positions.append(position)
-    #: The child's positions that are signed with a retired key, mapped to the key ID.
+    #: The child's positions that are signed with a retired or revoked key, mapped to the key ID.
     old_keys: dict[PeerPosition, str] = {}
     if not peer_is_parent:
         verified_keys = yield from _verify_positions(state, diverged_positions)
+        unverified = [each for each in diverged_positions if each not in verified_keys]
+        result.peer_truncations = yield from _find_forged_forks(state, unverified)
         diverged_positions = list(verified_keys)
         old_keys = {
             position: key_id
             for position, key_id in verified_keys.items()
-            if state.keys.is_replaced(position.stream, key_id, state.authority)
+            if _is_former_key(state, position.stream, key_id)
             and not may_child_return(state, incarnation, position.stream.origin, key_id, wall_ms)
         }
     result.lost_incarnation = max(
@@ -374,6 +376,25 @@ def compare(
     for position, limit in revoked_limits.items():
         yield from _compare_revoked(state, peer, position, limit, result)
     return result
+
+
+def _find_forged_forks(
+    state: FederationState, unverified: Iterable[PeerPosition]
+) -> PeerQuery[dict[StreamId, int]]:
+    """Returns where a child must truncate unverifiable events that contradict an ancestor's applied events.
+
+    A stolen predecessor of this controller can leave such events behind, so that the child rejects its revocation.
+    """
+    ancestors = state.authority.list_upstream_controllers(state.controller)
+    applied = {
+        stream: state.streams[stream].applied
+        for stream, *_ in unverified
+        if stream.origin.controller in ancestors and state.received(stream)
+    }
+    forks = yield from _find_forks(state, list(applied))
+    return {
+        stream: seal.sequence for stream, seal in forks.items() if seal.sequence < applied[stream]
+    }
 
 
 def _compare_revoked(
@@ -462,6 +483,15 @@ def _is_continuation(
         run.stream == stream_to_message(stream)
         and run.first_sequence == sequence + 1
         and matches_seal(chain_hash, run)
+    )
+
+
+def _is_former_key(state: FederationState, stream: StreamId, key_id: str) -> bool:
+    """Returns whether the stream's writer has retired a key, or the key was revoked before the stream began."""
+    keys, writer = state.keys, stream.origin.controller
+    return keys.is_replaced(stream, key_id, state.authority) or (
+        stream.origin.incarnation > state.validity.restrictions.revoked_incarnation(writer)
+        and keys.is_revoked(writer, keys.find_domain(writer) or "", key_id, state.authority)
     )
 
 

@@ -50,8 +50,9 @@ from federation.rules.streams import ReceivedRun, get_own_stream
 from federation.state.deletions import deletion_context
 from federation.state.state import FederationState
 from federation.state.timestamp_caps import build_cap, can_cap_stream, cap_key
+from federation.writes.ancestor_keys import AncestorKeys
 from federation.writes.domains import ConflictStrategyCache
-from federation.writes.receipt import Receipt, StreamHead, check_received_run, lacks_genesis
+from federation.writes.receipt import Receipt, StreamHead, check_received_run
 from federation.writes.run_verification import RunVerification
 from federation.writes.signing_blocked import blocked_reason, signing_blocked_error
 from souverix.internal.v1 import event_pb2, facts_pb2
@@ -170,6 +171,7 @@ class Proposal:
         self._rejected_runs: list[event_pb2.QuarantinedRun] = []
         self._prepared_runs: dict[tuple[StreamId, int], ReceivedRun] = {}
         self._heads: dict[StreamId, StreamHead] = {}
+        self._ancestor_keys = AncestorKeys(state)
         self._requests: dict[tuple[str, str], bytes] = {}
         self._closed = False
         #: The savepoint at the start of the current request, if the driver has set it.
@@ -538,7 +540,7 @@ class Proposal:
         if receipt is not Receipt.ACCEPTED:
             return receipt
         received_run = ReceivedRun(run.seal, writes, verified)
-        if not head.received and lacks_genesis(stream, received_run, self._heads, self.state):
+        if not self._ancestor_keys.admit(peer, stream, received_run):
             return Receipt.KEY_AWAITED
         self._heads[stream] = StreamHead(run.seal.sequence, run.seal.chain_hash)
         self._received_runs.append(_StagedRun(stream, run, previous_head))

@@ -8,7 +8,7 @@ applied.
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from federation.errors import InvalidWrite
@@ -19,7 +19,6 @@ from federation.events.incarnations import FIRST_INCARNATION, get_generation
 from federation.rules.acceptance import is_genesis_run
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, OUT_OF_SCOPE
 from federation.rules.restrictions import STREAM_SEALED
-from federation.rules.streams import ReceivedRun
 from federation.state.late_returns import may_child_return
 from federation.state.state import FederationState
 from federation.writes.run_verification import RunVerification, verify_run
@@ -60,7 +59,7 @@ class Receipt(enum.Enum):
     QUARANTINED = "QUARANTINED"
     #: The limit on unapplied events has been reached. Nothing was stored.
     NO_SPACE = "NO_SPACE"
-    #: The receiver's or an ancestor's events were returned before the grant of their signing key. Nothing was stored.
+    #: The receiver's or an ancestor's events arrived before the grant of their signing key. Nothing was stored.
     KEY_AWAITED = "KEY_AWAITED"
     #: The run's domain lost an ID collision (see `federation.sync.name_claims`). Nothing was stored, and the run must
     #: not be acknowledged.
@@ -238,27 +237,6 @@ def _is_closed(peer: str, stream: StreamId, head: StreamHead, state: FederationS
     return peer not in tree.list_upstream_controllers(state.controller) and any(
         state.controller not in tree.list_upstream_controllers(author)
         for author in restrictions.list_deferring_controllers(stream, tree.is_within)
-    )
-
-
-def lacks_genesis(
-    stream: StreamId, run: ReceivedRun, staged_streams: Iterable[StreamId], state: FederationState
-) -> bool:
-    """Returns whether a run starts a key generation of the root controller without the genesis that grants it.
-
-    A stolen root could otherwise occupy the streams of its replacement. `staged_streams` have runs in the same commit.
-    """
-    keys, controller = state.keys, stream.origin.controller
-    generation, domain = get_generation(stream.origin.incarnation), keys.find_domain(controller)
-    return (
-        generation not in (FIRST_INCARNATION, *keys.list_generations(controller))
-        and state.authority.get_path(domain or "") == (domain,)
-        and not is_genesis_run(stream, run.seal, run.writes[0], keys)
-        and not any(
-            (each.origin.controller, get_generation(each.origin.incarnation))
-            == (controller, generation)
-            for each in staged_streams
-        )
     )
 
 

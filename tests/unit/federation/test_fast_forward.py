@@ -131,6 +131,24 @@ def test_a_zone_does_not_inherit_a_claim_on_the_roots_future(tree: Tree) -> None
     assert not tree.zone.write_policy(ZONE, "honest").context
 
 
+def test_a_zone_does_not_inherit_the_roots_claim_on_the_regions_future(tree: Tree) -> None:
+    tree.root.write_policy(ZONE, "forged", context=future_of(tree.region))
+    tree.zone.receive_from(tree.root)
+    assert not tree.zone.write_policy(ZONE, "honest").context
+
+
+def test_an_invented_generation_does_not_block_a_zone_after_the_revocation(tree: Tree) -> None:
+    context = (Dot(Origin(tree.region.name, LAST_INCARNATION), 1),)
+    tree.region.write_policy(ZONE, "forged", context=context)
+    tree.zone.receive_from(tree.region)
+    tree.zone.write_policy(ZONE, "honest")
+
+    tree.root.expel(tree.region.name)
+    tree.root.receive(tree.region.name, tree.zone.commits[-1].runs[0])
+
+    assert version(tree.root.state) == "honest"
+
+
 def test_a_zone_does_not_inherit_a_claim_on_its_own_future(tree: Tree) -> None:
     tree.region.write_policy(ZONE, "forged", context=future_of(tree.zone))
     tree.zone.receive_from(tree.region)

@@ -10,8 +10,12 @@ from controller.pki.signing import Ed25519Signer
 from controller.replica.genesis import create_later_genesis
 from federation.errors import WrongState
 from federation.events.aspects import POLICY, STREAM_SEALED
+from federation.events.chain import build_sealed_runs, chain_start
+from federation.events.codec import stream_from_message
+from federation.events.identifiers import StreamId
 from federation.events.incarnations import get_preceding_incarnation
 from federation.rules.root_succession import RootChain, list_genesis_hashes, sign_succession
+from federation.sync.fork_search import ForkResult, PeerPosition, compare
 from federation.writes.root_replacement import (
     DOMAINS_PER_COMMIT,
     get_genesis_key,
@@ -19,9 +23,16 @@ from federation.writes.root_replacement import (
     write_genesis_step,
 )
 from souverix.internal.v1.facts_pb2 import Genesis, StreamSealed
+from souverix.internal.v1.sync_pb2 import FindFork, ForkFound
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1.signing_key_pb2 import RootSuccession
-from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.federation_fixture import (
+    ROOT,
+    MemoryController,
+    controller_below,
+    read_on,
+    root_controller,
+)
 
 
 def copy_disk(root: MemoryController) -> MemoryController:
@@ -128,6 +139,47 @@ def test_thief_cannot_occupy_the_new_generation_by_copying_its_genesis(invents_k
     offer(root, zone)
 
     assert read_version(zone, ROOT) == "genuine"
+
+
+@pytest.mark.parametrize("is_same_commit", [False, True])
+@pytest.mark.parametrize("invents_key", [False, True])
+def test_thief_cannot_continue_the_genuine_genesis_ahead_of_the_revocation(
+    invents_key: bool, is_same_commit: bool
+) -> None:
+    root = root_controller()
+    zone = controller_below(root, "zone-control", "zone")
+    write = root.write_policy(ROOT, "old")
+    signer, offset = Ed25519Signer.generate() if invents_key else root.signer, len(root.commits)
+    replace_keys(root)
+    [first] = root.commits[offset].runs
+    stream, writes = stream_from_message(first.stream), [write._replace(sequence=2)]
+    [(forged, _)] = build_sealed_runs(signer, stream, first.seal.chain_hash, writes, b"")
+
+    if not is_same_commit:
+        zone.receive(root.name, first)
+    zone.submit(lambda proposal: [proposal.receive(root.name, run) for run in (first, forged)])
+    offer(root, zone)
+
+    assert zone.state.validity.restrictions.revoked_incarnation(root.name)
+
+
+def test_child_cannot_roll_back_the_replacement_with_the_stolen_key() -> None:
+    root = root_controller()
+    zone, stolen_key = controller_below(root, "zone-control", "zone"), root.signer
+    replace_keys(root)
+    write = root.write_policy(ROOT, "genuine")._replace(sequence=1)
+    stream = StreamId(ROOT, write.origin, POLICY.lane)
+    [(run, _)] = build_sealed_runs(stolen_key, stream, chain_start(stream), [write], b"")
+    claimed = PeerPosition(stream, run.seal.sequence, run.seal.chain_hash)
+
+    search = compare(
+        root.state, root.identity.incarnation, zone.name, [claimed], peer_is_parent=False
+    )
+    read_on(search, root.read)
+    assert isinstance(read_on(search, root.read, ForkFound(seals=[run.seal])), FindFork)
+    result = read_on(search, root.read, ForkFound(streams=[{"sequence": 0}]))
+
+    assert result == ForkResult(peer_truncations={stream: 0})
 
 
 def test_each_record_names_only_its_own_domain() -> None:

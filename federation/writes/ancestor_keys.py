@@ -1,0 +1,55 @@
+"""Keeps a stolen controller from occupying the stream positions that will carry its revocation.
+
+A run with an unknown key is normally stored until its grant arrives. A stolen region could thus append a run with an
+invented key to the root's stream at a zone, which would then reject the root's next event: the region's revocation. A
+stolen root could do the same to the streams of its replacement. The sender keeps such runs until the key is known.
+"""
+
+from __future__ import annotations
+
+from federation.events.chain import seal_message
+from federation.events.identifiers import Lane, StreamId
+from federation.events.incarnations import FIRST_INCARNATION, get_generation
+from federation.rules.acceptance import read_valid_genesis
+from federation.rules.streams import ReceivedRun
+from federation.state.state import FederationState
+
+
+class AncestorKeys:
+    """Checks the keys of the runs in one commit, which can contain both a genesis and the runs that need it."""
+
+    def __init__(self, state: FederationState) -> None:
+        self._state = state
+        #: The public keys that this commit's genesis records grant, by key generation and key ID.
+        self._granted: dict[tuple[str, str], bytes] = {}
+
+    def admit(self, peer: str, stream: StreamId, run: ReceivedRun) -> bool:
+        """Returns whether a run may be stored, and remembers the root keys that it grants."""
+        state, writer = self._state, stream.origin.controller
+        if writer == state.controller or state.limit(stream) is not None:
+            return True  # A revocation's chain hash decides between the versions of a stream.
+        domain = state.keys.find_domain(writer) or ""
+        if state.authority.get_path(domain) == (domain,):
+            return self._admit_from_root(peer, stream, run)
+        return (
+            state.keys.has_key(writer, run.seal.key_id)
+            or writer == peer
+            or writer not in state.authority.list_upstream_controllers(state.controller)
+        )
+
+    def _admit_from_root(self, peer: str, stream: StreamId, run: ReceivedRun) -> bool:
+        keys, seal, writer = self._state.keys, run.seal, stream.origin.controller
+        generation = get_generation(stream.origin.incarnation)
+        if writer == peer and generation == FIRST_INCARNATION:
+            return True
+        for write in run.writes if stream.lane is Lane.CONTROL else ():
+            if genesis := read_valid_genesis(write, stream, keys):
+                self._granted[generation, genesis.key.key_id] = genesis.key.public_key
+        if keys.has_key(writer, seal.key_id):
+            return any(
+                (entitlement.first_incarnation or FIRST_INCARNATION) == generation
+                for entitlement in keys.entitlements(writer, seal.key_id)
+            )
+        public_key = self._granted.get((generation, seal.key_id))
+        message = seal_message(stream, seal.sequence, seal.chain_hash)
+        return public_key is not None and keys.verifier.verify(public_key, message, seal.signature)
