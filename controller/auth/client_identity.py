@@ -233,6 +233,12 @@ class CertificateAuthenticator:
         check fails.
         """
         self._check_domain(client.domain)
+        if not client.issuer_key and not has_valid_key_proof(self._state, client):
+            raise ClientRejected(
+                grpc.StatusCode.UNAUTHENTICATED,
+                Reason.UNKNOWN_ISSUER.value,
+                f"{client.identity} was not issued by a known CA of domain {client.domain}",
+            )
         if client.identity.kind is Kind.CONTROLLER:
             trust = read_domain_trust(self._state, client.domain)
             if (
@@ -386,7 +392,8 @@ class CertificateAuthenticator:
         """Verifies a certificate as of `verify_time` and returns its identity. Raises `CertificateRejected`."""
         identity = certificate_identity(certificate)
         issuer = self._find_issuer(certificate, verify_time, issuer_override)
-        chain = (certificate, *self._walk_ca_chain(issuer))
+        # Without a known issuer, the leaf stands in for it, so that revocations of the leaf still apply.
+        chain = (certificate, *(self._walk_ca_chain(issuer) if issuer else [certificate]))
         return ClientIdentity(
             identity,
             fingerprint(certificate),
@@ -396,7 +403,7 @@ class CertificateAuthenticator:
             # A withdrawn CA may also be revoked. Omit it from the chain, so that its nodes can still recover.
             tuple(iter_certificate_refs(chain))[: None if issuer_override is None else 1],
             get_lineage(certificate),
-            compute_certificate_key_hash(issuer),
+            compute_certificate_key_hash(issuer) if issuer else b"",
         )
 
     def _find_issuer(
@@ -404,14 +411,19 @@ class CertificateAuthenticator:
         certificate: x509.Certificate,
         verify_time: datetime,
         issuer_override: x509.Certificate | None,
-    ) -> x509.Certificate:
-        """Returns the trusted CA that issued a certificate. Raises `CertificateRejected`."""
+    ) -> x509.Certificate | None:
+        """Returns the trusted CA that issued a certificate. Raises `CertificateRejected`.
+
+        Returns None for a child controller whose CA may be orphaned (see `controller.features.rotation.orphans`).
+        `_check` then requires proof of its signing key.
+        """
         identity = certificate_identity(certificate)
         trusted_cas = (
             self.trusted_cas(identity.domain) if issuer_override is None else [issuer_override]
         )
         record = self._state.authority.records.get(identity.domain)
-        if identity.kind is Kind.CONTROLLER and record and record.parent == self._own_domain:
+        is_child = identity.kind is Kind.CONTROLLER and record and record.parent == self._own_domain
+        if is_child:
             # A child whose CA was compromised needs its sync link to receive the new CA. `_check` requires proof of its
             # signing key in that case.
             trusted_cas += self.published_cas(identity.domain)
@@ -419,7 +431,11 @@ class CertificateAuthenticator:
             return check_issued(certificate, trusted_cas, verify_time)
         except CertificateRejected as error:
             withdrawn_ca = self.find_withdrawn_issuer(to_der(certificate))
-            if error.reason is not Reason.UNKNOWN_ISSUER or withdrawn_ca is None:
+            if error.reason is not Reason.UNKNOWN_ISSUER:
+                raise
+            if withdrawn_ca is None:
+                if is_child and self._has_replaced_stolen_controller():
+                    return None
                 raise
             ca_status = "withdrawn" if withdrawn_ca.compromised_ms is None else "compromised"
             advice = (
@@ -432,6 +448,12 @@ class CertificateAuthenticator:
                 f"the certificate of {identity.principal} was issued by a {ca_status} CA of domain "
                 f"{identity.domain}; {advice}",
             ) from error
+
+    def _has_replaced_stolen_controller(self) -> bool:
+        state = self._state
+        trust = read_domain_trust(state, self._own_domain)
+        was_revoked = state.validity.restrictions.revoked_incarnation(state.controller)
+        return bool(was_revoked and trust and trust.compromised_cas)
 
     def build_chain(self, client: ClientIdentity) -> list[x509.Certificate]:
         """Returns the client's certificate chain, up to the root or the last CA known to this controller."""

@@ -26,7 +26,7 @@ class ClientIdentity:
     issued_chain: tuple[CertificateRef, ...] = ()
     #: The renewal history recorded in the certificate, if any.
     lineage: Lineage | None = None
-    #: SHA-256 of the key that signed the certificate.
+    #: SHA-256 of the key that signed the certificate. Empty if only `key_proof` can authenticate the client.
     issuer_key: bytes = b""
     #: The unverified signing key proof from a controller's request metadata (`controller.auth.key_proofs`).
     key_proof: bytes = field(default=b"", repr=False)

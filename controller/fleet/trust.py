@@ -125,6 +125,11 @@ class DomainTrust:
         """The active and withdrawn CAs, whose generations a replacement must exceed."""
         return (*self.certificates, *(ca.certificate for ca in self.withdrawn.values()))
 
+    @property
+    def compromised_cas(self) -> list[x509.Certificate]:
+        """The withdrawn CAs that are marked as compromised."""
+        return [ca.certificate for ca in self.withdrawn.values() if ca.compromised_ms is not None]
+
     def is_withdrawn(self, certificate: x509.Certificate) -> bool:
         """Returns whether the key of a CA or root certificate has been withdrawn."""
         return bool(self.withdrawn) and compute_certificate_key_hash(certificate) in self.withdrawn

@@ -16,7 +16,7 @@ from tests.process.ctl import Ctl, run_controller
 from tests.process.policy_load import PolicyLoad, all_policies
 from tests.process.updated_nodes import TOP
 from tools.lab.federation import LocalFederation
-from tools.lab.layout import DomainPlan, Setup
+from tools.lab.layout import OPERATOR, DomainPlan, Setup
 from tools.lab.waiting import DEADLINE_S, eventually, wait_until
 
 
@@ -150,6 +150,46 @@ def test_every_replica_is_restored_from_one_backup(tmp_path: Path) -> None:
             federation.wait_for_authority("global", replica=replica)
             with federation.clients("global", replica) as client:
                 client.wait_for_policy("global", "sip", "v1")
+
+
+@pytest.mark.usefixtures("etcd_binary")
+def test_a_replica_takes_over_from_a_root_with_replaced_keys(tmp_path: Path) -> None:
+    plan = DomainPlan("global", kind="global", level="global", replicas=2)
+    offline, tls = tmp_path / "offline", tmp_path / "new-operator"
+    with LocalFederation(tmp_path, [plan]) as federation:
+        federation.start_all()
+        Ctl.at(federation, "global")("backup", "create", "--out", str(tmp_path / "stolen"))
+        for process in federation.processes.values():
+            process.kill()
+        shutil.rmtree(tmp_path / "global-etcd")
+        for replica in (1, 2):
+            shutil.rmtree(federation.data_dir("global", replica))
+        federation.start_etcd("global")
+
+        config = f"--config={federation.config_path('global')}"
+        run_controller(
+            "restore",
+            tmp_path / "stolen",
+            "--replace-keys",
+            config,
+            f"--key-file={offline}/backup-key.txt",
+            f"--root-key={offline}/root-key.pem",
+            f"--ca-dir={offline}",
+            f"--passphrase-file={offline}/passphrase",
+        )
+        first = federation.start_controller("global")
+        run_controller("issue-user", OPERATOR, config, "--out", tls)
+        shutil.copytree(tls, federation.context("global").tls, dirs_exist_ok=True)
+        federation.wait_for_leader("global")
+        Ctl.at(federation, "global")("backup", "create", "--out", str(tmp_path / "replaced"))
+        restore(federation, tmp_path / "replaced", "global", 2)
+        federation.start_controller("global", 2)
+        federation.wait_for_authority("global", replica=2)
+        first.stop()
+
+        assert federation.wait_for_leader("global") == 2
+        with federation.clients("global", 2) as client:
+            client.create_policy("global", "after", "v1")
 
 
 #: A test restore runs at low CPU priority, so it gets about a tenth of a normal process's share on a busy machine.

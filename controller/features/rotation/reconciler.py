@@ -10,15 +10,17 @@ import hashlib
 import logging
 import time
 from collections.abc import Iterable
+from contextlib import suppress
 from copy import deepcopy
 from functools import partial
 
 from cryptography import x509
 
-from controller.features.rotation import phases
+from controller.features.rotation import orphans, phases
 from controller.features.rotation.status import read_pending_csr, report_key
 from controller.features.rotation.stragglers import StragglerSearch
 from controller.fleet.audit.entries import write_audit
+from controller.fleet.enrollment.errors import CaUnavailable
 from controller.fleet.revocation.targets import CertificateRef
 from controller.fleet.trust import (
     DomainTrust,
@@ -208,8 +210,10 @@ class RotationReconciler(Reconciler[str]):
     def _get_desired_ca(self, trust: DomainTrust, current_ca: IssuingCa) -> IssuingCa | None:
         """Returns the first published CA whose private key is available.
 
-        Returns None if no key is available or the CA's certificate chain is incomplete.
+        Returns None if no key is available, the CA's certificate chain is incomplete, or the current CA is orphaned.
         """
+        if orphans.is_orphaned(self.state, self._domain, current_ca.certificate):
+            return None
         for certificate in trust.certificates:
             if (key := self._find_private_key(certificate, current_ca)) is not None:
                 chain = (
@@ -237,7 +241,7 @@ class RotationReconciler(Reconciler[str]):
     # Child CAs.
 
     async def _sign_child(self, issuer: Issuer, domain: str) -> ReconcileResult:
-        """Signs a child's new CA, or re-signs its existing CAs after the local CA's key has changed."""
+        """Signs a child's new or orphaned CA, or re-signs its existing CAs after the local CA's key has changed."""
         trust, own_trust = (
             read_domain_trust(self.state, domain),
             read_domain_trust(self.state, self._domain),
@@ -248,7 +252,18 @@ class RotationReconciler(Reconciler[str]):
         if own_trust is not None and own_trust.is_withdrawn(ca.certificate):
             return None
         ca_record = deepcopy(trust.fact)
-        if csr := read_pending_csr(self.state, trust):
+        if orphan := orphans.read_orphaned_ca(self.state, domain):
+            now = issuer.now()
+            successor = await issuer.sign(
+                partial(ca.issue_successor, supersedes=trust.known_cas),
+                orphan.public_key(),
+                trust.certificates[0],
+                now,
+            )
+            ca_record = orphans.build_adopted_record(
+                trust, orphan, successor, int(now.timestamp() * 1000)
+            )
+        elif csr := read_pending_csr(self.state, trust):
             template = trust.certificates[0]
             superseded_cas = trust.certificates if trust.is_withdrawn(template) else ()
             successor = await issuer.sign(
@@ -308,6 +323,10 @@ class RotationReconciler(Reconciler[str]):
             trust for trust in trust_on_path(self.state, self._domain) if trust.rotation.id
         ]
         report, previous_report = TrustReport(), key.read(self.state)
+        with suppress(CaUnavailable):
+            own_ca = self._issuer.current_ca().certificate if self._issuer else None
+            if own_ca and orphans.is_orphaned(self.state, self._domain, own_ca):
+                report.orphaned_ca = to_der(own_ca)
         for trust in trust_records:
             rotation = trust.rotation
             progress = report.rotations.add(
