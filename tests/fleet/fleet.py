@@ -224,14 +224,27 @@ class Controller(Host):
         self._fleet.advance(seconds=JOIN_TIME_S)
         return public_key
 
-    def grant_key(self, public_key: str, *genesis_options: object, code: int | None = 0) -> Output:
+    def grant_key(
+        self,
+        public_key: str,
+        *genesis_options: object,
+        root_key: Path | None = None,
+        code: int | None = 0,
+    ) -> Output:
         """Grants this controller's next key at its parent, or with the offline root key."""
         command = f"federation change-key {self.id} --grant {public_key}"
         if isinstance(self.upstream, Controller):
             return self.upstream.ctl(command, code=code)
         offline = self._fleet.offline_dir
         genesis = offline / "last-genesis.bin"
-        files = ("--root-key", offline / "root-key.pem", "--previous", genesis, "--out", genesis)
+        files = (
+            "--root-key",
+            root_key or offline / "root-key.pem",
+            "--previous",
+            genesis,
+            "--out",
+            genesis,
+        )
         arguments = ("genesis", "--grant", public_key, *files, *genesis_options)
         run_command(souverix_controller, arguments, 0, {}, (offline / "passphrase").read_text())
         return self.ctl(command, "--genesis", genesis, code=code)

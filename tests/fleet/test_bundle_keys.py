@@ -106,7 +106,7 @@ def test_the_root_key_can_be_rotated_between_signing_keys(fleet: Fleet, island: 
     fleet.root.ctl("pki root rotate", "--genesis", genesis, *keys, "--out", chain, stdin=passphrase)
     fleet.root.ctl("pki root publish", chain)
     public_key = fleet.root.ctl("federation change-key").out.strip()
-    fleet.root.grant_key(public_key, "--root-key", new_root, "--chain", chain)
+    fleet.root.grant_key(public_key, "--chain", chain, root_key=new_root)
     change_key(island)
 
     assert_syncs(island, fleet.root)
