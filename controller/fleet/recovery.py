@@ -13,7 +13,8 @@ confirmation of an earlier restore cannot end the mode.
 Catching up with the parent uses ordinary replicated records, so it works both over the network and with bundles:
 
 1. The restored controller writes its `LogRolledBack` record.
-2. The parent responds with a `CatchUpTarget`, once it is not in recovery mode itself.
+2. The parent responds with a `CatchUpTarget`, once it is not in recovery mode itself. It replaces a target that
+   has become unreachable.
 3. The restored controller completes the record when it has applied its streams up to that target.
 
 The generation of a domain's secret key is the number of exclusions (retirements and revocations) in its subtree. If a
@@ -309,23 +310,40 @@ def _find_catch_up_targets(
     ]
 
 
+def _iter_positions(target: CatchUpTarget) -> Iterator[tuple[StreamId, int]]:
+    for writer in target.writers:
+        origin = Origin(writer.controller, writer.incarnation)
+        for domain, sequence in zip(writer.domains, writer.sequences, strict=False):
+            yield StreamId(domain, origin, Lane.CONTROL), sequence
+
+
+def _is_applied(state: FederationState, target: CatchUpTarget) -> bool:
+    return all(
+        stream in state.streams and state.streams[stream].applied >= sequence
+        for stream, sequence in _iter_positions(target)
+    )
+
+
+def _has_reachable_target(scope: LinkScope, record: LogRolledBack) -> bool:
+    """Returns whether a child has a target that no later revocation or ID collision has made unreachable."""
+    return any(
+        _is_applied(scope.state, target)
+        and all(scope.is_sent(stream) for stream, _ in _iter_positions(target))
+        for target in _find_catch_up_targets(scope.state, scope.child_domain, record)
+    )
+
+
+def _build_scope(state: FederationState, parent: Identity, child: AuthorityRecord) -> LinkScope:
+    return LinkScope(
+        state, parent.domain, parent.controller, PeerRole.CHILD, child.controller, child.domain
+    )
+
+
 def _has_caught_up(state: FederationState, domain: str) -> bool:
     """Returns whether a restored controller has applied all events up to its parent's catch-up target."""
-
-    def is_applied(writer: CatchUpTarget.WriterPositions) -> bool:
-        origin = Origin(writer.controller, writer.incarnation)
-        for stream_domain, sequence in zip(writer.domains, writer.sequences, strict=False):
-            stream = StreamId(stream_domain, origin, Lane.CONTROL)
-            applied = state.streams[stream].applied if stream in state.streams else 0
-            # A revocation that the parent did not know yet may have voided the rest.
-            limit = state.limit(stream)
-            if applied < (min(sequence, limit.last) if limit else sequence):
-                return False
-        return True
-
     record = unfinished_recovery_record(state, domain)
     targets = _find_catch_up_targets(state, domain, record) if record is not None else []
-    is_reached = any(target.writers and all(map(is_applied, target.writers)) for target in targets)
+    is_reached = any(target.writers and _is_applied(state, target) for target in targets)
     return is_reached and not _has_unreviewed_exclusions(state, domain)
 
 
@@ -356,8 +374,8 @@ def _children_awaiting_target(
         if (record := unfinished_recovery_record(state, domain)) is not None
     }
     for domain in sorted(records, key=last_write_offset):
-        record = records[domain]
-        if not _find_catch_up_targets(state, domain, record) and not is_preempted(
+        record, scope = records[domain], _build_scope(state, identity, tree.records[domain])
+        if not _has_reachable_target(scope, record) and not is_preempted(
             state, _get_target_key(domain), origin
         ):
             yield tree.records[domain], record
@@ -390,9 +408,7 @@ def _build_catch_up_target(
     membership.
     """
     tree = state.authority
-    scope = LinkScope(
-        state, parent.domain, parent.controller, PeerRole.CHILD, child.controller, child.domain
-    )
+    scope = _build_scope(state, parent, child)
     descendants = {
         (descendant.controller, descendant.domain)
         for descendant in descendant_controllers(tree, child.domain)

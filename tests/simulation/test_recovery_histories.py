@@ -192,7 +192,8 @@ def test_a_domain_that_a_key_change_has_missed_is_reported_if_its_id_is_reused()
     assert any(report.domain == "rack" and report.count for report in list_reports(story.fleet))
 
 
-def test_a_recovery_does_not_wait_for_events_that_were_voided_since_its_target() -> None:
+@pytest.mark.parametrize("cause", ["revocation", "collision"])
+def test_an_unreachable_catch_up_target_is_replaced(cause: str) -> None:
     story = Story()
     region, backups = story.region, story.fleet.backups
     backup = backups.take(region)
@@ -200,9 +201,12 @@ def test_a_recovery_does_not_wait_for_events_that_were_voided_since_its_target()
     story.disconnect(region, story.zone)
     backups.restore(region, backup, is_announced=True)
     story.wait()
-    story.replace(region, story.zone, voids_all=True)
+    if cause == "revocation":
+        story.replace(region, story.zone, voids_all=True)
+    else:
+        story.declare(region, "rack", region.domain)
     leader, parent = leader_of(region), leader_of(story.root)
-    # The root answers the restore record before it has received the revocation.
+    # The root answers the restore record before it has received the later events.
     for commit in leader.commits(backup.end, 1):
         for run in commit.runs:
             parent.submit(partial(Proposal.receive, peer=region.name, run=run), lambda *_: None)

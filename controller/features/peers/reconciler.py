@@ -293,7 +293,7 @@ def _iter_drop_audit_records(
     names = list(map(log_rollback.format_dropped_event, drop_record.events)) if is_named else []
     message = "events were dropped after a restore and can be recovered only from the controller that wrote them"
     if drop_record.voided:
-        message = "events have no effect because a controller was revoked"
+        message = "events have no effect because a controller was revoked or its key was retired"
         previous_record = key.read(state)
         known_events = previous_record.events if previous_record else ()
         known_names = set(map(log_rollback.format_dropped_event, known_events))
