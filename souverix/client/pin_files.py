@@ -161,8 +161,10 @@ def _encode(pins: CaPins) -> bytes:
 
 def _decode(data: bytes) -> CaPins:
     document, pins = json.loads(data), CaPins()
-    for path, (generations, key, parent_key) in document["domains"].items():
-        pins.domains[tuple(path.split("/"))] = DomainPin(tuple(generations), key, parent_key)
+    for path, (generations, key, ancestor_keys, is_revoked) in document["domains"].items():
+        pins.domains[tuple(path.split("/"))] = DomainPin(
+            tuple(generations), key, tuple(ancestor_keys), is_revoked
+        )
     for server, (pem, name, cas, digest, verified_s) in document["anchors"].items():
         pins.anchors[server] = Anchor(
             pem, name, tuple(CaRef(*ca) for ca in cas), digest, verified_s

@@ -25,7 +25,7 @@ from souverix.trust.ca_pins import CaRef
 
 if TYPE_CHECKING:
     from souverix.trust.files import Credentials
-    from souverix.v1.trust_pb2 import TrustBundle
+    from souverix.v1.trust_pb2 import CaReference, TrustBundle
 
 #: Maximum interval between checks. A failing renewal delays at most one command per interval.
 CHECK_INTERVAL_S = 3600.0
@@ -198,13 +198,12 @@ class Renewer:
             with file.update() as pins:
                 after, old_generations = pins.anchors.get(server), pins.get_generations()
                 if before and after and before.cas == after.cas and pins.accepts(after.cas):
-                    for path in reply.descendants:
-                        cas = (
-                            CaRef(ca.domain, ca.generation, ca.key_sha256.hex()) for ca in path.cas
-                        )
-                        if path.ByteSize() <= MAX_CA_PATH_BYTES:
-                            pins.learn((*after.cas, *cas))
-                    pins.unpin_superseded_keys(tuple(ca.domain for ca in after.cas))
+                    descendants = [
+                        [_decode_ca(ca) for ca in path.cas]
+                        for path in reply.descendants
+                        if path.ByteSize() <= MAX_CA_PATH_BYTES
+                    ]
+                    pins.learn_descendants(after.cas, descendants)
                     return reply.bundle, pins.get_generations() != old_generations
         return reply.bundle, False
 
@@ -282,6 +281,10 @@ def _lock_schedule_file(directory: Path, *, wait: bool) -> Iterator[TextIO]:
     with schedule_file:
         fcntl.flock(schedule_file, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
         yield schedule_file
+
+
+def _decode_ca(ca: CaReference) -> CaRef:
+    return CaRef(ca.domain, ca.generation, ca.key_sha256.hex(), is_revoked=not ca.key_sha256)
 
 
 def _find_issuer_context(context: Context, credentials: Credentials) -> Context:

@@ -26,7 +26,7 @@ from souverix.trust.certificates import (
     verify_chain,
 )
 from souverix.trust.errors import CertificateRejected, Reason
-from souverix.trust.generations import get_generation
+from souverix.trust.generations import get_alternate_key, get_generation
 from souverix.trust.identity import NODES_LABEL, get_domain_dns_name
 
 
@@ -43,7 +43,12 @@ def get_ca_refs(cas: Sequence[x509.Certificate]) -> tuple[CaRef, ...]:
         by_domain.pop(root_domain, None)
         by_domain = {root_domain: cas[-1], **by_domain}
     return tuple(
-        CaRef(domain, get_generation(ca), compute_certificate_key_hash(ca).hex())
+        CaRef(
+            domain,
+            get_generation(ca),
+            compute_certificate_key_hash(ca).hex(),
+            get_alternate_key(ca),
+        )
         for domain, ca in by_domain.items()
     )
 
@@ -102,10 +107,12 @@ def verify_server(
 def _is_site_move(previous: Anchor, anchor: Anchor, name: str, pins: CaPins) -> bool:
     """Returns whether the server at `name` may have taken its CA key to another domain.
 
-    A thief would fake a move, because replacing the stolen CA does not supersede the other domain's pin.
+    A thief would fake a move, because replacing the stolen CA does not supersede the other domain's pin. A move
+    raises the generation, so the site's former certificate cannot lead a client back.
     """
     return (
         anchor.cas[-1].key == previous.cas[-1].key
+        and anchor.cas[-1].generation > previous.cas[-1].generation
         and pins.accepts(previous.cas)
         and previous.server_name != _strip_nodes_label(name.lower())
         and not anchor.server_name.endswith(f".{previous.server_name}")

@@ -35,6 +35,7 @@ from souverix.trust.certificates import (
 )
 from souverix.trust.errors import CertificateRejected, NameInvalid, Reason
 from souverix.trust.generations import (
+    alternate_key_name,
     generation_name,
     get_generation,
     highest_generation,
@@ -213,6 +214,7 @@ class IssuingCa:
         permit_dns: Sequence[str] = (),
         may_delegate: bool = True,
         generation: int = 0,
+        alternate_key: bytes = b"",
         renewed_from: x509.Certificate | None = None,
     ) -> x509.Certificate:
         """Issues an intermediate CA certificate. Raises `NameInvalid`, `CertificateRejected`.
@@ -225,6 +227,7 @@ class IssuingCa:
             permit_dns: DNS subtrees that the new CA may issue server names in, besides its domain's DNS name.
             may_delegate: Whether the new CA may issue further CA certificates.
             generation: The CA generation (see `souverix.trust.generations`).
+            alternate_key: The hash of the domain's other CA key, during a planned rotation.
             renewed_from: An earlier certificate for the same key.
         """
         issuer = self.identity
@@ -252,6 +255,8 @@ class IssuingCa:
         names = [] if renewed_from is None else [lineage_name(renewed_from, now - BACKDATE_MARGIN)]
         if generation:
             names.append(generation_name(generation))
+        if alternate_key:
+            names.append(alternate_key_name(alternate_key))
         validity = (now - BACKDATE_MARGIN, self._compute_expiry(now, lifetime))
         return _sign_certificate(
             self.key, self.certificate.subject, identity, public_key, validity, extensions, names
@@ -264,6 +269,7 @@ class IssuingCa:
         at: datetime,
         *,
         supersedes: Sequence[x509.Certificate] = (),
+        alternate_key: bytes = b"",
     ) -> x509.Certificate:
         """Issues a CA certificate with the same domain and constraints as `template`.
 
@@ -282,6 +288,7 @@ class IssuingCa:
             generation=next_generation(supersedes, at)
             if supersedes
             else highest_generation([template], at),
+            alternate_key=alternate_key,
             renewed_from=template if public_key == template.public_key() else None,
         )
 

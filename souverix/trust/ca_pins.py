@@ -21,8 +21,11 @@ from typing import Final, NamedTuple
 
 from souverix.trust.errors import CertificateRejected, Reason
 
-#: Maximum number of domains, and separately of servers, that a client pins. Exceeds the size of any federation.
-MAX_PINS: Final = 8_192
+#: A controller's report adds no domain once this many are pinned. Exceeds the size of any federation.
+MAX_REPORTED_PINS: Final = 8_192
+
+#: Maximum number of domains, and separately of servers, that a client pins.
+MAX_PINS: Final = 2 * MAX_REPORTED_PINS
 
 DomainPath = tuple[str, ...]
 
@@ -34,6 +37,10 @@ class CaRef(NamedTuple):
     generation: int
     #: The hexadecimal hash of the CA's public key, or an empty string if it is unknown.
     key: str = ""
+    #: The domain's other key, if this certificate was issued during a planned rotation.
+    alternate_key: str = ""
+    #: Whether the domain has no valid CA. `generation` is then the lowest that a replacement can have.
+    is_revoked: bool = False
 
 
 class DomainPin(NamedTuple):
@@ -42,7 +49,8 @@ class DomainPin(NamedTuple):
     #: The generations of the domain's ancestors, followed by its own.
     generations: tuple[int, ...]
     key: str
-    parent_key: str
+    ancestor_keys: tuple[str, ...]
+    is_revoked: bool
 
 
 class Anchor(NamedTuple):
@@ -74,32 +82,52 @@ class CaPins:
     def learn(self, cas: Sequence[CaRef]) -> None:
         """Pins those CAs of an authentic chain that have not been superseded."""
         with self._lock:
-            for path, pin in self._iter_accepted(cas):
-                if path in self.domains or len(self.domains) < MAX_PINS:
-                    self.domains[path] = pin
+            self._learn(cas, MAX_PINS)
 
     def require(self, cas: Sequence[CaRef]) -> None:
-        """Pins an authentic chain. Raises `CertificateRejected` if it has been superseded."""
+        """Pins an authentic chain. Raises `CertificateRejected` if it has been superseded or cannot be pinned."""
         self.learn(cas)
+        path = tuple(ca.domain for ca in cas)
         if not self.accepts(cas):
+            is_revoked = any(pin.is_revoked for pin in self._iter_pins_on(path))
+            status = "revoked" if is_revoked else "replaced by a newer generation"
             raise CertificateRejected(
                 Reason.WITHDRAWN,
-                f"a CA in this chain for domain {cas[-1].domain} has been replaced by a newer generation, "
+                f"a CA in this chain for domain {path[-1]} has been {status}, "
                 "so its holder may be a stolen controller",
             )
+        if path and path not in self.domains:
+            raise CertificateRejected(
+                Reason.TOO_LARGE,
+                f"cannot pin the CA of domain {path[-1]}, because too many domains are pinned; "
+                "delete roots.pins.json",
+            )
 
-    def unpin_superseded_keys(self, subtree: DomainPath) -> None:
-        """Forgets the keys downstream of `subtree` that were last certified under an ancestor's former generation.
+    def learn_descendants(
+        self, sender: Sequence[CaRef], descendants: Sequence[Sequence[CaRef]]
+    ) -> None:
+        """Pins the downstream CAs that a controller reports, each as a chain that continues the `sender` chain.
 
-        Call this after learning the subtree's genuine CAs. Any other such key may belong to the ancestor's thief.
+        Any other downstream key that was last certified under an ancestor's former generation is forgotten, because
+        it may belong to that ancestor's thief. If the pins are full, the key's domain is forgotten too.
         """
+        subtree = tuple(ca.domain for ca in sender)
         with self._lock:
-            for path, pin in self.domains.items():
-                ancestors = (self.domains.get(path[:end]) for end in range(len(subtree), len(path)))
+            for cas in descendants:
+                self._learn((*sender, *cas), MAX_REPORTED_PINS)
+            is_full = len(self.domains) >= MAX_REPORTED_PINS
+            for path, pin in list(self.domains.items()):
                 if path[: len(subtree)] == subtree and any(
-                    ancestor and pin.generations < ancestor.generations for ancestor in ancestors
+                    pin.generations < ancestor.generations
+                    for ancestor in self._iter_pins_on(path[:-1], len(subtree))
                 ):
-                    self.domains[path] = pin._replace(key="")
+                    if is_full:
+                        del self.domains[path]
+                    else:
+                        self.domains[path] = pin._replace(key="")
+            if is_full:
+                for cas in descendants:
+                    self._learn((*sender, *cas), MAX_REPORTED_PINS)
 
     def merge(self, other: CaPins) -> None:
         """Adopts the pins of `other` that have higher generations."""
@@ -120,29 +148,42 @@ class CaPins:
         with self._lock:
             return {path: pin.generations for path, pin in self.domains.items()}
 
+    def _learn(self, cas: Sequence[CaRef], limit: int) -> None:
+        for path, pin in self._iter_accepted(cas):
+            if path in self.domains or len(self.domains) < limit:
+                self.domains[path] = pin
+
+    def _iter_pins_on(self, path: DomainPath, min_length: int = 1) -> Iterator[DomainPin]:
+        prefixes = (path[:length] for length in range(min_length, len(path) + 1))
+        return filter(None, map(self.domains.get, prefixes))
+
     def _iter_accepted(self, cas: Sequence[CaRef]) -> Iterator[tuple[DomainPath, DomainPin]]:
         """Yields the pin for each CA of a chain that has a pinned key, or a current generation and accepted parent."""
         path: DomainPath = ()
         generations: tuple[int, ...] = ()
-        is_accepted, parent_key = True, ""
+        keys: tuple[str, ...] = ()
+        is_accepted = True
         for ca in cas:
-            path, generations = (*path, ca.domain), (*generations, ca.generation)
-            pin, known = DomainPin(generations, ca.key, parent_key), self.domains.get(path)
+            path = (*path, ca.domain)
+            pin = DomainPin((*generations, ca.generation), ca.key, keys, ca.is_revoked)
+            known = self.domains.get(path)
             if known and ca.key and ca.key == known.key:
                 is_accepted = True
-                if _is_older(pin, known):
-                    pin, generations = known, known.generations
-            elif known and _is_older(pin, known):
+                if _is_older(pin, known, cas):
+                    pin = known
+            elif known and _is_older(pin, known, cas):
                 is_accepted = False
             if is_accepted:
                 yield path, pin
-            parent_key = ca.key
+            generations, keys = pin.generations, (*pin.ancestor_keys, pin.key)
 
 
-def _is_older(pin: DomainPin, known: DomainPin) -> bool:
-    # Certificates are public. When an honest parent is certified by a newer generation, the thief of its child can
-    # present that new certificate too, which must not outrank the child's replacement.
-    has_same_parent = bool(pin.parent_key) and pin.parent_key == known.parent_key
-    return pin.generations < known.generations or (
-        has_same_parent and pin.generations[-1] < known.generations[-1]
+def _is_older(pin: DomainPin, known: DomainPin, cas: Sequence[CaRef]) -> bool:
+    # Certificates are public. When an honest ancestor is certified by a newer generation, the thief of its descendant
+    # can present that new certificate too, which must not outrank the descendant's replacement. The generations are
+    # therefore also compared from each ancestor that both chains share.
+    return pin.generations < known.generations or any(
+        pin.generations[depth:] < known.generations[depth:]
+        for depth, (key, ca) in enumerate(zip(known.ancestor_keys, cas, strict=False), 1)
+        if key and key in (ca.key, ca.alternate_key)
     )

@@ -5,6 +5,9 @@ generation, so that clients accept both CAs and the rotation can be rolled back.
 
 Like the lineage (`souverix.trust.lineage`), the generation is a directoryName subject alternative name with a single
 dnQualifier attribute, `generation:<number>`. A certificate without it has generation 0.
+
+A CA that is re-signed during its planned rotation also names the rotation's other key, as `alternate:<key hash>`.
+Clients then know that both keys belong to one controller, and compare the generations that they have issued.
 """
 
 from __future__ import annotations
@@ -26,17 +29,18 @@ MAX_GENERATION: Final = 10**18 - 1
 #: leave no room for a successor. Lowering it is safe, because that parent's replacement outranks all that it issued.
 _MAX_LEAD_S: Final = 100 * 365 * 86_400
 
-_FORMAT: Final = re.compile(r"generation:([0-9]{1,18})")
+_GENERATION: Final = re.compile(r"generation:([0-9]{1,18})")
+_ALTERNATE_KEY: Final = re.compile(r"alternate:([0-9a-f]{64})")
 
 
 def get_generation(ca: x509.Certificate) -> int:
     """Returns a CA certificate's generation, or 0 if it has no valid one."""
-    for name in get_extension(ca, x509.SubjectAlternativeName) or ():
-        if isinstance(name, x509.DirectoryName):
-            for attribute in name.value.get_attributes_for_oid(NameOID.DN_QUALIFIER):
-                if match := _FORMAT.fullmatch(str(attribute.value)):
-                    return int(match[1])
-    return 0
+    return int(_find_qualifier(ca, _GENERATION) or 0)
+
+
+def get_alternate_key(ca: x509.Certificate) -> str:
+    """Returns the hexadecimal hash of the other key in a CA's planned rotation, or an empty string."""
+    return _find_qualifier(ca, _ALTERNATE_KEY)
 
 
 def highest_generation(cas: Iterable[x509.Certificate], now: datetime) -> int:
@@ -54,5 +58,22 @@ def next_generation(former_cas: Iterable[x509.Certificate], now: datetime) -> in
 
 def generation_name(generation: int) -> x509.DirectoryName:
     """Returns the subject alternative name that carries a generation."""
-    attribute = x509.NameAttribute(NameOID.DN_QUALIFIER, f"generation:{generation}")
-    return x509.DirectoryName(x509.Name([attribute]))
+    return _qualifier_name(f"generation:{generation}")
+
+
+def alternate_key_name(key_hash: bytes) -> x509.DirectoryName:
+    """Returns the subject alternative name that carries the other key in a planned rotation."""
+    return _qualifier_name(f"alternate:{key_hash.hex()}")
+
+
+def _qualifier_name(value: str) -> x509.DirectoryName:
+    return x509.DirectoryName(x509.Name([x509.NameAttribute(NameOID.DN_QUALIFIER, value)]))
+
+
+def _find_qualifier(ca: x509.Certificate, pattern: re.Pattern[str]) -> str:
+    for name in get_extension(ca, x509.SubjectAlternativeName) or ():
+        if isinstance(name, x509.DirectoryName):
+            for attribute in name.value.get_attributes_for_oid(NameOID.DN_QUALIFIER):
+                if match := pattern.fullmatch(str(attribute.value)):
+                    return match[1]
+    return ""

@@ -1,6 +1,8 @@
 """A stolen controller cannot impersonate its replacement, or lock it out."""
 
+import json
 import sqlite3
+from base64 import b64decode
 from contextlib import closing
 from unittest import mock
 
@@ -8,9 +10,13 @@ import pytest
 
 from controller.features.rotation.reconciler import RotationReconciler
 from souverix.agent.v1.nodelink_pb2 import Fence
+from souverix.client.pin_files import open_pin_file
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.logs import EventLog
 from souverix.node.main import main as souverix_node
+from souverix.trust.anchors import get_ca_refs
+from souverix.trust.ca_pins import CaPins, CaRef
+from souverix.trust.certificates import parse_der
 from souverix.trust.errors import CertificateRejected
 from souverix.trust.files import TrustFiles
 from tests.fleet import theft
@@ -19,6 +25,7 @@ from tests.fleet.node_config import config_of
 from tests.fleet.runtime import Host, run_command
 
 REPLACED = "replaced by a newer generation"
+REVOKED = "has been revoked"
 
 
 @pytest.fixture
@@ -154,7 +161,7 @@ def test_users_reject_a_revoked_region_before_it_is_replaced(fleet: Fleet) -> No
 
     fleet.root.ctl("auth renew", user=bob)
 
-    assert REPLACED in region.ctl("get policies", user=bob, code=None).err
+    assert REVOKED in region.ctl("get policies", user=bob, code=None).err
     zone.ctl("get policies", user=bob)
     theft.rebuild(fleet, region)
     for controller in (region, zone):
@@ -182,4 +189,53 @@ def test_users_reject_a_stolen_zone_that_was_retired(fleet: Fleet, zone: Control
 
     fleet.root.ctl("auth renew", user=bob)
 
-    assert REPLACED in zone.ctl("get policies", user=bob, code=None).err
+    assert REVOKED in zone.ctl("get policies", user=bob, code=None).err
+
+
+def read_ca_refs(controller: Controller, *path: str) -> list[tuple[CaRef, ...]]:
+    """Returns the chain of each CA of the last domain in `path`, under the active CAs of the others."""
+    replies = (json.loads(controller.ctl(f"get rotation {each} -o json").out) for each in path)
+    *ancestors, own = (
+        [parse_der(b64decode(ca)) for ca in reply["rotation"]["certificates"]] for reply in replies
+    )
+    issuers = [cas[0] for cas in reversed(ancestors)]
+    return [get_ca_refs([ca, *issuers]) for ca in own]
+
+
+def test_users_reject_the_former_domain_of_a_stolen_site(fleet: Fleet, zone: Controller) -> None:
+    root, bob = fleet.root, fleet.add_user("bob", "viewer")
+    fleet.add_controller("region", level="regional")
+    fleet.advance(seconds=30)
+    (former_cas,) = read_ca_refs(root, "global", "zone")
+    pin_file = open_pin_file(fleet.credentials_of(bob) / "roots.pem")
+    root.ctl("federation move zone --new-parent region --as moved --yes")
+    root.ctl("auth renew", user=bob, code=None)
+    assert pin_file.read().accepts(former_cas)  # Otherwise, an address could not follow the move.
+    # The former parent's new key never signs the former domain.
+    root_ca = ("--ca-dir", fleet.offline_dir, "--passphrase-file", fleet.offline_dir / "passphrase")
+    root.ctl("pki rotation start global", *root_ca)
+    root.ctl("pki rotation switch global --force")
+    fleet.advance(seconds=30)
+
+    root.ctl("federation revoke-controller moved-control --reason stolen")
+    root.ctl("auth renew", user=bob)
+
+    assert not pin_file.read().accepts(former_cas)
+
+
+def test_a_stolen_child_gains_nothing_when_both_keys_of_its_parent_are_signed_again(
+    fleet: Fleet,
+) -> None:
+    region, path = fleet.add_controller("region", level="regional"), ("global", "region", "zone")
+    fleet.add_controller("zone", region)
+    region.ctl("pki rotation start zone")
+    fleet.advance(seconds=30)
+    (_, next_cas), pins = read_ca_refs(fleet.root, *path), CaPins()
+    pins.learn((*next_cas, CaRef("site", 4, "replacement")))
+
+    theft.rebuild(fleet, region)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+
+    for cas in read_ca_refs(fleet.root, *path):
+        assert pins.accepts((*cas, CaRef("site", 4, "next")))
+        assert not pins.accepts((*cas, CaRef("site", 3, "stolen")))

@@ -19,6 +19,7 @@ from souverix.trust.certificates import (
 )
 from souverix.trust.errors import CertificateRejected, Reason
 from souverix.trust.files import Credentials
+from souverix.trust.generations import highest_generation
 from souverix.trust.identity import Kind
 from souverix.trust.keys import TlsKey
 
@@ -37,6 +38,8 @@ def certify_successor(parent_ca: IssuingCa, move: DomainMove, now: datetime) -> 
         # Drop the first name, which is derived from the domain's former path.
         permit_dns=(permitted_dns_names(source_certificate) or ())[1:],
         may_delegate=constraints is not None and constraints.path_length is None,
+        # Tells clients the direction of the move. A repeated offer must have the same generation.
+        generation=highest_generation([source_certificate], now) + 1,
     )
     return [to_der(member) for member in (certificate, *parent_ca.intermediates)]
 

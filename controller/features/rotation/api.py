@@ -19,7 +19,7 @@ from controller.auth.identities import ClientIdentity
 from controller.auth.methods import create_response, method_for_request
 from controller.auth.roles import Role
 from controller.features.rotation import phases
-from controller.features.rotation.descendants import describe_descendant_ca
+from controller.features.rotation.descendants import describe_descendant_ca, list_successors
 from controller.features.rotation.phases import RotationStep
 from controller.features.rotation.status import build_rotation_status, read_pending_csr
 from controller.features.rotation.users import UserTracker
@@ -228,8 +228,11 @@ class RotationService(ServicePart):
         for domain in (*tree.list_subtree(self._own_domain), *tree.retired):
             await asyncio.sleep(0)
             if (
-                has_rotated(self._state, domain)
-                and self._replica.authorizer.allows(Role.VIEWER, caller, domain)
+                (domain in tree.retired or has_rotated(self._state, domain))
+                and any(
+                    self._replica.authorizer.allows(Role.VIEWER, caller, site)
+                    for site in (domain, *list_successors(self._state, domain))
+                )
                 and (path := describe_descendant_ca(self._state, own_ca, domain))
             ):
                 reply.descendants.append(path)

@@ -280,7 +280,10 @@ class RotationReconciler(Reconciler[str]):
                     if find_issuer(cert, [ca.certificate])
                     or self._is_revoked_or_withdrawn(trust, cert)
                     else await issuer.sign(
-                        ca.issue_successor, cert.public_key(), cert, issuer.now()
+                        partial(ca.issue_successor, alternate_key=_find_alternate_key(trust, cert)),
+                        cert.public_key(),
+                        cert,
+                        issuer.now(),
                     )
                 )
                 for cert in trust.certificates
@@ -363,6 +366,12 @@ class RotationReconciler(Reconciler[str]):
 
     def _write_report(self, proposal: Proposal, report: TrustReport) -> None:
         proposal.write(*report_key(self._domain), report, principal=self.principal)
+
+
+def _find_alternate_key(trust: DomainTrust, ca: x509.Certificate) -> bytes:
+    """Returns the hash of the other key in a planned rotation of `ca`, or an empty value."""
+    keys = set(map(compute_certificate_key_hash, trust.certificates))
+    return min(keys - {compute_certificate_key_hash(ca), *trust.withdrawn}, default=b"")
 
 
 async def _generate_next_key(issuer: Issuer, trust: DomainTrust) -> TlsKey:

@@ -122,7 +122,7 @@ async def test_name_constraints_apply_below_a_pinned_ca(site: Site) -> None:
 
 async def test_a_moved_site_keeps_its_address(site: Site) -> None:
     await site.connect(site.rebuilt)
-    moved = site.parent.issue_ca(site.rebuilt.key.public_key(), "moved", site.now)
+    moved = site.parent.issue_ca(site.rebuilt.key.public_key(), "moved", site.now, generation=3)
     await site.connect(IssuingCa(site.rebuilt.key, (moved, *site.parent.certificates)))
 
 

@@ -1,13 +1,20 @@
 """CA generations and the order in which clients rank them."""
 
 from datetime import UTC, datetime, timedelta
+from hashlib import sha256
 
 import pytest
 
+from controller.features.moves.certificates import certify_successor
+from controller.install.join import verify_grant
+from souverix.agent.v1.join_pb2 import ChildGrant, JoinTokenDetails
+from souverix.internal.v1.moves_pb2 import DomainMove
+from souverix.join.errors import JoinRejected
+from souverix.join.token import Token
 from souverix.trust.anchors import build_anchor, get_ca_refs, verify_server
 from souverix.trust.ca import IssuingCa, ServerNames, new_root
 from souverix.trust.ca_pins import CaPins, CaRef
-from souverix.trust.certificates import to_der
+from souverix.trust.certificates import parse_der, to_der
 from souverix.trust.errors import CertificateRejected
 from souverix.trust.files import Credentials
 from souverix.trust.generations import MAX_GENERATION, get_generation, next_generation
@@ -25,7 +32,7 @@ STOLEN, REBUILT = (authority_below(ROOT, "global", NOW, generation) for generati
 
 def parse_chain(text: str) -> list[CaRef]:
     """Parses words that consist of a key's letter and a generation, root domain first."""
-    words = zip(("global", "region", "zone"), text.split(), strict=False)
+    words = zip(("global", "region", "zone", "site"), text.split(), strict=False)
     return [CaRef(domain, int(word[1:]), word[0]) for domain, word in words]
 
 
@@ -42,6 +49,8 @@ def parse_chain(text: str) -> list[CaRef]:
         pytest.param("g0 r5, G1 r0", "g0 r5 z3", True, id="child of a pinned key"),
         pytest.param("G1 r5 z3", "g0 r5 Z4", True, id="replacement by a lagging parent"),
         pytest.param("g0 r5 Z4", "G1 r5 z3", False, id="thief with its parent's new certificate"),
+        pytest.param("g0 r5 Z2 S4", "G1 r5 z2 s3", False, id="the same, after a planned rotation"),
+        pytest.param("g0 x5 t99", "G1 r5 z3", True, id="false parent with the same generation"),
     ],
 )
 def test_ranking(seen: str, offered: str, is_accepted: bool) -> None:
@@ -96,7 +105,9 @@ ZONE_NAME, ZONE_ADDRESS = "zone.global.fleet.example", "192.0.2.7"
 
 def answer_as_another_domain(parent: IssuingCa, name: str, pins: CaPins) -> None:
     """Verifies a server that answers in place of `ZONE`, with the same CA key, as a new child of `parent`."""
-    certificate = parent.issue_ca(ZONE.key.public_key(), "alias", NOW, permit_dns=[ZONE_NAME])
+    certificate = parent.issue_ca(
+        ZONE.key.public_key(), "alias", NOW, permit_dns=[ZONE_NAME], generation=1
+    )
     ca = IssuingCa(ZONE.key, (certificate, *parent.certificates))
     servers = ServerNames([ZONE_NAME], [ZONE_ADDRESS])
     leaf = ca.issue(new_tls_key().public_key(), Kind.CONTROLLER, "alias", NOW, servers=servers)
@@ -122,3 +133,67 @@ def test_an_address_follows_a_ca_key_to_another_domain_until_the_ca_is_replaced(
 
     with pytest.raises(CertificateRejected, match="was the controller"):
         answer_as_another_domain(REBUILT, ZONE_ADDRESS, pins)
+
+
+def test_an_address_follows_a_moved_site_but_never_returns_to_its_former_domain() -> None:
+    move = DomainMove(successor="moved", authority=to_der(ZONE.certificate))
+    certificate = parse_der(certify_successor(REBUILT, move, NOW)[0])
+    moved, pins = IssuingCa(ZONE.key, (certificate, *REBUILT.certificates)), CaPins()
+
+    def answer(ca: IssuingCa, previous: IssuingCa) -> None:
+        key, servers = new_tls_key().public_key(), ServerNames([], [ZONE_ADDRESS])
+        leaf = ca.issue(key, Kind.CONTROLLER, "site", NOW, servers=servers)
+        chain = [to_der(each) for each in (leaf, *ca.intermediates)]
+        anchor = build_anchor(previous.certificates)
+        verify_server(chain, ROOT.certificates, ZONE_ADDRESS, pins, anchor)
+
+    answer(moved, previous=ZONE)
+    with pytest.raises(CertificateRejected, match="was the controller"):
+        answer(ZONE, previous=moved)
+
+
+def test_a_client_rejects_a_domain_that_it_cannot_pin(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("souverix.trust.ca_pins.MAX_PINS", 1)
+    with pytest.raises(CertificateRejected, match="too many domains"):
+        CaPins().require(parse_chain("g0 r5"))
+
+
+def test_a_join_response_file_must_be_as_new_as_its_token() -> None:
+    root = to_der(ROOT.certificate)
+    details = JoinTokenDetails(
+        root_sha256=sha256(root).digest(), path=["global"], name="zone", ca_generations=[2]
+    )
+
+    def join(parent: IssuingCa) -> None:
+        ca = authority_below(parent, "zone", NOW, 99)
+        grant = ChildGrant(certificates=map(to_der, ca.certificates), roots=[root])
+        verify_grant(grant, Token("global.id.secret", details), ca.key)
+
+    join(REBUILT)
+    with pytest.raises(JoinRejected, match="has been replaced"):
+        join(STOLEN)
+
+
+def test_a_thief_cannot_use_up_the_pins(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("souverix.trust.ca_pins.MAX_REPORTED_PINS", 8)
+    monkeypatch.setattr("souverix.trust.ca_pins.MAX_PINS", 16)
+    pins, (root, stolen) = CaPins(), parse_chain("g0 r5")
+    pins.learn_descendants([root, stolen], [[CaRef(f"false-{n}", 1, "t")] for n in range(20)])
+
+    pins.require([root, CaRef("contacted", 2, "new")])
+    revocation = CaRef("region", 6, is_revoked=True)
+    pins.learn_descendants([root], [[CaRef("reported", 2, "new")], [revocation]])
+
+    assert {path[-1] for path in pins.domains} == {"global", "region", "contacted", "reported"}
+
+
+def test_the_error_distinguishes_a_revocation_from_a_replacement() -> None:
+    pins = CaPins()
+    for ca, status in (
+        (CaRef("region", 6, is_revoked=True), "has been revoked"),
+        (CaRef("region", 8, "R"), "has been replaced"),
+    ):
+        pins.learn_descendants(parse_chain("g0"), [[ca]])
+        for chain in ("g0 r5", "g0 r5 t99"):
+            with pytest.raises(CertificateRejected, match=status):
+                pins.require(parse_chain(chain))
