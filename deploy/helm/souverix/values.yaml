@@ -8,6 +8,7 @@ image:
 
 controller:
   replicas: 2                      # one leader; the other replicas are standbys
+  # Keep this Secret unchanged after `federation change-key`, because the storage key is derived from it.
   keySecret: ""                    # required: a Secret with signing-key.pem, plus genesis.bin for the root domain
   # Set exactly one of these two Secrets:
   caSecret: ""                     # contains ca-key.pem, ca.pem and roots.pem; the controller issues and renews certificates

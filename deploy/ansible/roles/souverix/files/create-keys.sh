@@ -18,7 +18,8 @@ souverix-controller keygen --out "$new/signing-key.pem" > "$new/public/signing-k
 souverixctl backup new-key "$new/offline/backup-key.txt" > "$new/public/backup-key"
 
 if [ -n "$parent_ca" ]; then
-    souverixctl pki issue-ca "$domain" --ca-dir "$parent_ca" --out "$new/ca"
+    # The generation lets this CA replace an earlier CA of the domain.
+    souverixctl pki issue-ca "$domain" --ca-dir "$parent_ca" --generation "$(date +%s)" --out "$new/ca"
 else
     passphrase=$domain.passphrase
     openssl rand -base64 24 > "$passphrase"
@@ -29,5 +30,6 @@ else
         --controller "$domain-control" --domain "$domain" --out "$new/genesis.bin" > "$new/public/root-key"
     openssl pkey -in "$new/root-key.pem" -aes256 -passout "file:$passphrase" -out "$new/offline/root-key.pem"
     rm "$new/root-key.pem"
+    cp "$new/genesis.bin" "$new/offline/last-genesis.bin"
 fi
 mv "$new" "$domain"

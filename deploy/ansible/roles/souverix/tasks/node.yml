@@ -39,7 +39,8 @@
         cmd: >-
           souverix-node enroll --config /etc/souverix/node.toml --token-file - --wait 60
           --root-fingerprint {{ (souverix_token.stdout | from_json).rootFingerprint }}
-        stdin: "{{ (souverix_token.stdout | from_json).secret }}"
+        # Only a full token has the CA generations, with which the node rejects a stolen controller.
+        stdin: "{{ (souverix_token.stdout | from_json).fullToken | default((souverix_token.stdout | from_json).secret, true) }}"
         creates: /var/lib/souverix-node/tls/identity.pem
       environment:
         https_proxy: "{{ souverix_https_proxy }}"

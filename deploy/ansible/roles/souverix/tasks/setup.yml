@@ -1,4 +1,4 @@
-# Runs once, on the Ansible control node. After this, the root keys are needed only for key rotation.
+# Runs once, on the Ansible control node. After this, the root keys are needed only to change or replace keys.
 - name: Create the key and configuration directory
   ansible.builtin.file:
     path: "{{ souverix_fleet }}"
