@@ -28,6 +28,7 @@ from federation.errors import InvalidField, NotFound, WrongState
 from federation.events.aspects import (
     CATCH_UP_TARGET,
     LOG_ROLLED_BACK,
+    NAME_COLLISION,
     REVOCATION_TARGET,
     SECRET_KEY,
     STREAM_SEALED,
@@ -70,7 +71,9 @@ class RecoveryReconciler(Reconciler[str]):
         """Queues a reconciliation if a commit may require a new recovery record."""
         if (
             applied.authority_changed
-            or applied.select_keys(LOG_ROLLED_BACK, CATCH_UP_TARGET, REVOCATION_TARGET)
+            or applied.select_keys(
+                LOG_ROLLED_BACK, CATCH_UP_TARGET, REVOCATION_TARGET, NAME_COLLISION
+            )
             or any(
                 stream.origin.controller in self._revoked_controllers for stream in applied.streams
             )

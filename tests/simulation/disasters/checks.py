@@ -17,6 +17,7 @@ I33: no zone's log reveals a decision about a sibling.
 from __future__ import annotations
 
 from federation.events.aspects import RETIREMENT
+from federation.events.causality import covers
 from federation.events.incarnations import get_restore_number
 from federation.state.state import FederationState
 from tests.simulation.disasters.administrator import Administrator, Withdrawal, reason_for
@@ -86,6 +87,8 @@ class Checks:
             # A revocation waits until its domain is admitted. Nothing of that domain is accepted meanwhile.
             is_due = each.key.aspect == RETIREMENT or each.zone.domain in state.authority.records
             if each.is_effective(state):
+                if self._is_only_repeated(each, state):
+                    continue
                 each.witnesses |= in_sync - self._find_rejecting_peers(each)
                 each.witnessed_in = victim.origin(state).incarnation
             elif each.witnessed_in <= revoked and fleet.root not in each.witnesses & in_sync:
@@ -100,6 +103,18 @@ class Checks:
         can_write = not leader_of(victim).proposal().signing_blocked
         if has_healthy_parent and can_write and self._is_recovering(victim):
             raise InvariantViolated("I32", f"{victim.name} does not catch up with its parent")
+
+    def _is_only_repeated(self, withdrawal: Withdrawal, state: FederationState) -> bool:
+        """Returns whether a lost decision is effective only because the administrator has made it again.
+
+        Peers then witness the repetition, which is checked separately, and which a revocation can void.
+        """
+        others = {each.write.stamp for each in self._administrator.withdrawals}
+        others.discard(withdrawal.write.stamp)
+        return withdrawal.predates_restore and all(
+            write.stamp in others and not covers(write.context, withdrawal.write.dot)
+            for write in state.siblings(withdrawal.key)
+        )
 
     def _find_rejecting_peers(self, withdrawal: Withdrawal) -> set[Controller]:
         """Returns the parent if it has quarantined a decision because it had revoked the decision's authors."""
