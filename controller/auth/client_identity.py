@@ -439,7 +439,7 @@ class CertificateAuthenticator:
                 raise
             ca_status = "withdrawn" if withdrawn_ca.compromised_ms is None else "compromised"
             advice = (
-                "run `souverix-node recover` on its host"
+                "if it does not recover automatically, run `souverix-node recover` on its host"
                 if identity.kind in (Kind.NODE, Kind.RELAY)
                 else "ask an administrator for a new certificate"
             )

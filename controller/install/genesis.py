@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import BinaryIO
 
 import click
 
@@ -39,6 +40,12 @@ _PATH = click.Path(path_type=Path)
     help="PEM file or PKCS#11 URI of the federation's root key.",
 )
 @click.option(
+    "--passphrase-file",
+    metavar="FILE",
+    type=click.File("rb"),
+    help="File containing the root key's passphrase. Default: prompt for it.",
+)
+@click.option(
     "--key", type=_PATH, help="PEM file containing the root controller's first signing key."
 )
 @click.option("--controller", help="ID of the root controller. Required with --key.")
@@ -56,6 +63,7 @@ _PATH = click.Path(path_type=Path)
 )
 def genesis_command(
     root_key: str,
+    passphrase_file: BinaryIO | None,
     key: Path | None,
     controller: str | None,
     domain: str,
@@ -64,12 +72,13 @@ def genesis_command(
     chain: Path | None,
     out: Path,
 ) -> None:
-    """Sign a genesis record, which grants the root controller's signing key, and print trust.root_public_key.
+    """Sign a genesis record, which grants the root controller's signing key.
 
-    Use --key to create a federation, or --grant for a planned key change.
+    Use --key to create a federation and print its trust.root_public_key, or --grant for a planned key change.
     """
     try:
-        root = load_root_key(root_key)
+        passphrase = passphrase_file.readline().rstrip(b"\r\n") if passphrase_file else None
+        root = load_root_key(root_key, passphrase)
         if key and controller and not (grant or previous):
             genesis = create_genesis(root, Ed25519Signer.load(key), controller, domain)
         elif grant and previous and not key:
@@ -81,7 +90,13 @@ def genesis_command(
         write_durably(out, genesis.SerializeToString(), replace=out == previous)
     except (OSError, TrustError, InvalidField, InvalidRootChain, InvalidRootFile) as error:
         raise click.ClickException(f"{error}; nothing was changed") from error
-    click.echo(root.public_key.hex())
+    if grant:
+        click.echo(
+            f"wrote {out}; to publish it, run: souverixctl federation change-key "
+            f"{genesis.key.controller} --grant {grant.hex()} --genesis {out}"
+        )
+    else:
+        click.echo(root.public_key.hex())
 
 
 def load_root_key(argument: str, passphrase: bytes | None = None) -> Ed25519Signer:

@@ -164,4 +164,5 @@ def _build_command(aspect: Aspect, domain: str, name: str) -> str:
         options = {"sha256": f"--fingerprint={value}", "serial": f"--serial={value}"}
         target = options.get(kind, value.replace("-", ":", 1))
         return f"pki revoke {shlex.quote(target)} --domain {domain} --reason repeated"
-    return f"get role-binding {shlex.quote(f'{domain}/{name}')}"
+    # A binding whose creation is void cannot be looked up by name.
+    return f"get role-bindings --domain {domain}"

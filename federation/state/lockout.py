@@ -10,6 +10,9 @@ from federation.events.aspects import KEY_GRANT
 from federation.events.identifiers import Key
 from federation.state.state import FederationState
 
+#: How every lockout message ends.
+LOCKOUT_SUFFIX = " was revoked, and has not been replaced"
+
 
 def lockout_message(state: FederationState, own_domain: str, domain: str) -> str:
     """Returns why the controller of `own_domain` rejects the credentials of `domain`, or an empty string.
@@ -25,7 +28,7 @@ def lockout_message(state: FederationState, own_domain: str, domain: str) -> str
             continue
         record = tree.get_record(ancestor)
         if record is not None and _has_only_revoked_keys(state, record.controller, ancestor):
-            return f"{record.controller} was revoked, and has not been replaced"
+            return record.controller + LOCKOUT_SUFFIX
     return ""
 
 

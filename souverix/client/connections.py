@@ -19,6 +19,7 @@ from souverix.client.pin_files import ContextVerifier
 from souverix.dial.attempts import DENIED_BY_PROXY, LOCAL_CLOCK_SUFFIX, NO_TLS
 from souverix.dial.dialer import Connection, Dialer, Unreachable
 from souverix.dial.validity import CLIENT_CERTIFICATE_PREFIX
+from souverix.trust.ca_pins import STOLEN_CA_SUFFIX
 
 # A page of 1000 nodes with their inventories is a few MiB.
 MAX_REPLY_BYTES = 32 * 1024 * 1024
@@ -167,6 +168,11 @@ class Connections:
             return "if this host's clock is correct, ask an administrator for a new certificate"
         if any(cause.endswith(LOCAL_CLOCK_SUFFIX) for cause in failure.causes.values()):
             return "if this host's clock is correct, the controller needs a new certificate"
+        if any(cause.endswith(STOLEN_CA_SUFFIX) for cause in failure.causes.values()):
+            return (
+                "do not use this server until you know who runs it; see "
+                "docs/security/certificates.md#how-clients-verify-a-controller"
+            )
         try:
             async with Dialer(is_blocking=self._is_blocking) as dialer:
                 timeout_s = PROBE_TIMEOUT_S + 2 * elapsed_s

@@ -184,7 +184,9 @@ class RouteProbe:
                 f"correct {self.destination.setting}",
             )
         return Finding(
-            CheckStep.TLS, CheckOutcome.OK, f"the server is {_describe_subject(certificate)}"
+            CheckStep.TLS,
+            CheckOutcome.OK,
+            f"the server identifies itself as {_describe_subject(certificate)}",
         )
 
     def _check_own_certificate(self, tls: ClientTls) -> None:

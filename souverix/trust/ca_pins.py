@@ -27,6 +27,9 @@ MAX_REPORTED_PINS: Final = 8_192
 #: Maximum number of domains, and separately of servers, that a client pins.
 MAX_PINS: Final = 2 * MAX_REPORTED_PINS
 
+#: How the rejection of a revoked or replaced CA ends.
+STOLEN_CA_SUFFIX = ", so its holder may be a stolen controller"
+
 DomainPath = tuple[str, ...]
 
 
@@ -93,8 +96,7 @@ class CaPins:
             status = "revoked" if is_revoked else "replaced by a newer generation"
             raise CertificateRejected(
                 Reason.WITHDRAWN,
-                f"a CA in this chain for domain {path[-1]} has been {status}, "
-                "so its holder may be a stolen controller",
+                f"a CA in this chain for domain {path[-1]} has been {status}{STOLEN_CA_SUFFIX}",
             )
         if path and path not in self.domains:
             raise CertificateRejected(

@@ -246,7 +246,10 @@ class Controller(Host):
             genesis,
         )
         arguments = ("genesis", "--grant", public_key, *files, *genesis_options)
-        run_command(souverix_controller, arguments, 0, {}, (offline / "passphrase").read_text())
+        signed = run_command(
+            souverix_controller, (*arguments, "--passphrase-file", offline / "passphrase"), 0
+        )
+        assert f"{command} --genesis {genesis}" in signed.out
         return self.ctl(command, "--genesis", genesis, code=code)
 
     def back_up(self) -> Path:

@@ -23,6 +23,9 @@ def follow_guide(
     contexts, output = {each.name: each for each in (stolen, *sites)}, ""
     script = "".join(commands_on(section)).replace("\\\n", "")
     script = script.replace("/etc/souverix/global.toml", str(fleet.root.settings_file))
+    # What the deployment guide leaves in the working directory.
+    (fleet.directory / f"{stolen.name}.token").touch()
+    (fleet.offline_dir / "passphrase").rename(fleet.directory / "passphrase")
     for line in script.replace(" 6h", f" {since}").splitlines():
         command = re.sub(
             r"\$\(souverix-controller (.*)\)",
@@ -99,6 +102,20 @@ def test_stolen_zone(fleet: Fleet) -> None:
     )
     assert "compromised CA" in zone.ctl("get nodes", user=thief.admin, code=None).err
     assert not root.attention("CONTROLLER_REVOKED")
+    assert "do not use this server" in thief.ctl("get nodes", user=root.admin, code=None).err
+    assert "no exposed secrets" in root.ctl("get secrets --exposed").err
+
+
+def test_replacement_closes_the_item_about_the_revoked_hosts_calls(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    theft.revoke(fleet, zone)
+    [item] = root.attention("REVOKED_CALLER")
+    assert "--replace" in root.ctl(item.next_step.removeprefix("souverixctl ")).out
+
+    theft.rebuild(fleet, zone)
+    fleet.advance(seconds=10)
+
+    assert not root.attention("REVOKED_CALLER")
 
 
 def test_stolen_region(fleet: Fleet) -> None:
@@ -203,3 +220,4 @@ def test_stolen_root(fleet: Fleet) -> None:
         assert "compromised CA" in controller.ctl("get nodes", user=thief.admin, code=None).err
     assert "door" in output
     assert "password" in output
+    assert "do not use this server" in thief.ctl("get nodes", user=root.admin, code=None).err

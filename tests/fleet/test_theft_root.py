@@ -81,6 +81,20 @@ def test_confirmation_lists_the_voided_decisions_until_they_are_repeated(fleet: 
     assert list_fixes(root) == []
 
 
+def test_next_step_for_a_voided_new_role_binding_succeeds(fleet: Fleet) -> None:
+    root = fleet.root
+    fleet.add_controller("zone")
+    backup = root.back_up()
+    root.ctl("create role-binding global/door --role viewer --member user:eve")
+    fleet.advance(seconds=5)
+
+    theft.replace_root(fleet, backup)
+
+    lines = root.ctl("federation confirm-membership --dry-run").out.splitlines()
+    [fix] = {line.partition("souverixctl ")[2] for line in lines if "role-binding" in line}
+    assert "user:eve" not in root.ctl(fix).out
+
+
 def test_child_follows_the_replacement_although_the_thief_has_cut_it_off(fleet: Fleet) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
     fleet.add_node("edge", zone)

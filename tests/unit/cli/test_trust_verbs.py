@@ -38,7 +38,8 @@ async def test_revocation_shows_the_invalidated_events(
         "--void-since", "2026-03-01T10:00:00Z", "--server", await serve(controller),
     )  # fmt: skip
     assert ran.exit_code == ExitCode.OK
-    assert "17 events invalidated" in ran.out
+    assert "zone-control: revoked, 17 events invalidated" in ran.out
+    assert "souverixctl auth renew" in ran.err
     (request,) = controller.requests(signing_key_pb2.RevokeControllerRequest)
     assert (request.controller, request.reason) == ("zone-control", "taken over")
     assert request.void_since.ToJsonString() == "2026-03-01T10:00:00Z"

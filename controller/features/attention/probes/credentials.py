@@ -15,6 +15,7 @@ from controller.fleet.attention.signals import (
 )
 from controller.fleet.revocation.entries import RevokedCaller
 from federation.events.chain import compute_key_id
+from federation.state.lockout import LOCKOUT_SUFFIX, lockout_message
 from federation.state.retirement import find_retirement
 from federation.state.state import FederationState
 from souverix.trust.ca import RENEWAL_OVERDUE_FRACTION
@@ -123,11 +124,20 @@ REVOKED_CALLER = AttentionKind(
 def probe_revoked_callers(context: ProbeContext) -> Iterator[Condition]:
     """Reports clients that recently presented a revoked certificate or a certificate from a retired domain.
 
-    Retired domains with a successor are skipped, because their members may still be migrating.
+    Retired domains with a successor are skipped, because their members may still be migrating. So are rejections for
+    a lockout that a replacement has ended.
     """
     for caller in context.signals.read(RevokedCaller):
         retirement = find_retirement(context.replica.state, caller.domain)
         if retirement is not None and retirement.successor:
+            continue
+        if retirement is not None:
+            next_step = f"souverixctl describe domain {caller.domain}"
+        elif not caller.message.endswith(LOCKOUT_SUFFIX):
+            next_step = f"souverixctl get revocations --domain {caller.domain}"
+        elif lockout_message(context.replica.state, context.domain, caller.domain):
+            next_step = "souverixctl get attention --kind controller-revoked"
+        else:
             continue
         kind, _, name = caller.principal.partition(":")
         yield Condition(
@@ -137,9 +147,7 @@ def probe_revoked_callers(context: ProbeContext) -> Iterator[Condition]:
             Severity.HIGH,
             caller.first_ms,
             f"{caller.principal} is still sending requests: {caller.message}",
-            f"souverixctl get revocations --domain {caller.domain}"
-            if retirement is None
-            else f"souverixctl describe domain {caller.domain}",
+            next_step,
             nodes=int(kind == "node"),
         )
 

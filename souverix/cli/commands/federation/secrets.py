@@ -55,9 +55,8 @@ def list_secrets(session: Session, **option_values: Any) -> None:
     \b
     souverixctl get secrets --domain region-a
     """
-    listing.send_list(
-        session, secret_pb2.ListSecretsRequest(), option_values, COLUMNS, "no secrets"
-    )
+    empty_text = "no exposed secrets" if option_values["exposed"] else "no secrets"
+    listing.send_list(session, secret_pb2.ListSecretsRequest(), option_values, COLUMNS, empty_text)
 
 
 def warn_about_exposed_disk(session: Session, controller: str) -> None:

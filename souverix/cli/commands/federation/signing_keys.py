@@ -168,8 +168,9 @@ def revoke_controller(session: Session, controller: str, **option_values: Any) -
     request = signing_key_pb2.RevokeControllerRequest(controller=controller)
     warn_about_exposed_disk(session, controller)
     reply = send(session, request, option_values)
-    streams, events = reply.stream_count, reply.voided_event_count
-    outcome = f"{controller}: {format_count(streams, 'stream')} revoked, {format_count(events, 'event')} invalidated"
+    outcome = (
+        f"{controller}: revoked, {format_count(reply.voided_event_count, 'event')} invalidated"
+    )
     if reply.recovering and request.HasField("void_since"):
         session.output.warn(
             "the revoking controller is still recovering from a restore. --void-since also invalidates "
@@ -185,6 +186,11 @@ def revoke_controller(session: Session, controller: str, **option_values: Any) -
     if option_values["validate_only"]:
         session.output.note(f"dry run result: {outcome}")
     present_write(session, reply, outcome)
+    if not option_values["validate_only"]:
+        session.output.warn(
+            "clients, including this one, trust the revoked host until their next hourly check; "
+            "to check now, run: souverixctl auth renew"
+        )
     for description in reply.surviving_writes.descriptions:
         session.output.warn(f"not invalidated, because another controller signed it: {description}")
     if reply.surviving_writes.incomplete:

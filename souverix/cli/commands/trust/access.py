@@ -176,14 +176,15 @@ def renew_certificate(session: Session) -> None:
     """Renew your certificate now, for example before going offline for several days.
 
     Every command renews the certificate automatically after a third of its lifetime, and the controller rejects earlier
-    renewals. During a CA rotation, this command switches your credentials to the new CA instead.
+    renewals. During a CA rotation, this command switches your credentials to the new CA instead. After a
+    downstream controller is revoked or replaced, it makes this client reject the old host.
 
     \b
     souverixctl auth renew
     """
     renewer = create_renewer(session.context)
     if renewer.apply_ca_rotations(session.output.note):
-        session.output.line("your credentials were updated for a CA rotation")
+        session.output.line("your credentials were updated for a new or revoked CA")
         return
     credentials = renewer.renew()
     expiry = f"{credentials.leaf.not_valid_after_utc:%Y-%m-%d %H:%M} UTC"
