@@ -32,7 +32,11 @@ from souverix.trust.keys import Ed25519Verifier, is_encrypted, read_signing_key
 _PATH = click.Path(path_type=Path)
 
 
-@click.command("genesis", cls=StrictCommand)
+@click.command(
+    "genesis",
+    cls=StrictCommand,
+    short_help="Grant the root controller's signing key with the offline root key.",
+)
 @click.option(
     "--root-key",
     metavar="PATH",
@@ -72,9 +76,10 @@ def genesis_command(
     chain: Path | None,
     out: Path,
 ) -> None:
-    """Sign a genesis record, which grants the root controller's signing key.
+    """Grant the root controller's signing key with the offline root key.
 
-    Use --key to create a federation and print its trust.root_public_key, or --grant for a planned key change.
+    Writes a genesis record. Use --key to create a federation and print its trust.root_public_key, or --grant
+    for a planned key change.
     """
     try:
         passphrase = passphrase_file.readline().rstrip(b"\r\n") if passphrase_file else None
