@@ -259,14 +259,20 @@ class BundleForkDetector:
         """Whether the volume can be imported, but the manifest shows a difference that only a full bundle repairs.
 
         Either a parent contradicts a local stream, or a child has upstream control events that a restore has lost.
+        The same applies if a parent has this controller's own control events. They may retire its key, in which case
+        the parent rejects its bundles, and never learns what to send again.
         """
+        lost_streams = self._heads.keys() - self._versions.keys()
         if self._peer_is_parent:
-            return self._contradicts_parent
-        return any(
+            own = self._scope.own_domain, self._scope.own_controller
+            lost_streams = {
+                each for each in lost_streams if (each.domain, each.origin.controller) == own
+            }
+        return self._contradicts_parent or any(
             stream.lane is Lane.CONTROL
             and self._state.limit(stream) is None
             and self._scope.is_shared(stream.domain)
-            for stream in self._heads.keys() - self._versions.keys()
+            for stream in lost_streams
         )
 
     def _reject(self, head: PeerPosition, last_sequence: int) -> None:

@@ -177,6 +177,20 @@ def test_a_key_change_keeps_lost_events_that_only_a_child_has(air_gapped: tuple[
     assert story.list_names(story.root, region.domain) == {"lost"}
 
 
+def test_an_air_gapped_zone_learns_of_a_key_change_that_it_has_lost() -> None:
+    story = Story(2)
+    zone = story.zone
+    story.back_up(zone)
+    story.submit(story.region, partial(grant_key, child=zone))
+    story.recover()
+    story.roll_back(zone)
+    story.rename_node(zone, "restored")
+
+    story.recover()
+
+    assert story.list_names(story.root, zone.domain) == {"restored"}
+
+
 def test_a_domain_that_a_key_change_has_missed_is_reported_if_its_id_is_reused() -> None:
     story = Story()
     region, zone = story.region, story.zone
