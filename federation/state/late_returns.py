@@ -27,6 +27,7 @@ def may_child_return(
         retire_time_ms is not None
         and origin.controller == controller
         and origin.incarnation < incarnation
+        and origin.incarnation <= keys.list_retiring_incarnations(controller, domain, key_id)[0]
         and is_restored(incarnation)
         and not keys.is_revoked(controller, domain, key_id, state.authority)
         and abs(wall_ms - retire_time_ms) < RETURN_PERIOD_MS

@@ -397,9 +397,10 @@ def test_a_restore_does_not_revive_a_key_that_was_retired_long_ago(
     run.stream.domain, run.stream.incarnation = domain, "1-1"
     stream = stream_from_message(run.stream)
     run.seal.CopyFrom(seal(region.signer, stream, 1, extend_chain(chain_start(stream), run.events)))
+    region.start_incarnation("1-2")
     region.change_key(root)
     region.now_ms += RETURN_PERIOD_MS
-    region.go_on_after("1-1")
+    region.go_on_after("1-2")
 
     assert receipt(region, run) is Receipt.QUARANTINED
 
