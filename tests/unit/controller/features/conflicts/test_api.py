@@ -91,10 +91,14 @@ async def test_a_restoration_is_forwarded_to_the_master_of_record(
     assert pair.zone.state.winner(POLICY).body().version == "from-above"  # type: ignore[union-attr]
 
 
-async def test_restoring_on_behalf_of_the_master_requires_autonomy(pair: Pair) -> None:
-    conflict = await pair.disagree()
-    with pytest.raises(AuthorityError, match="is unreachable"):
-        await pair.top.api.restore_conflict_value(restore(conflict, pair.top.name), as_caller())
+async def test_restoring_on_behalf_of_the_master_requires_autonomy(tmp_path: Path) -> None:
+    async with federation_in(tmp_path) as federation:
+        root, limited = await federation.start_root(), authority_pb2.Autonomy()
+        region = await federation.start_below(root, "region-control", "region", autonomy=limited)
+        zone = await federation.start_below(region, "edge-zone-a1-control", "edge-zone-a1")
+        conflict = await Pair(region, zone).disagree()
+        with pytest.raises(AuthorityError, match="is unreachable"):
+            await region.api.restore_conflict_value(restore(conflict, region.name), as_caller())
 
 
 async def test_invalid_restorations_are_rejected_with_a_reason(pair: Pair) -> None:
