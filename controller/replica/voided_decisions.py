@@ -48,8 +48,8 @@ _DESCRIPTIONS: dict[tuple[str, str], tuple[Aspect, str]] = {
         ("domains", RETIREMENT, "retirement"),
         ("domains", CERTIFICATE_AUTHORITY, "CA change"),
         ("revocations", REVOCATION, "certificate revocation"),
-        ("bindings", EXISTENCE, "creation or deletion"),
-        ("bindings", ROLE_BINDING, "role change"),
+        ("bindings", EXISTENCE, "role binding change"),
+        ("bindings", ROLE_BINDING, "role binding change"),
     )
 }
 
@@ -85,8 +85,11 @@ def scan_voided_decisions(replica: Replica) -> Iterator[Loss | None]:
             is_incomplete |= copied_event is None
             yield None
         for event in events:
-            yield None if event in seen else _describe(state, event, reporter)
-            seen.add(event)
+            decision = _identify_decision(event)
+            loss = None if decision in seen else _describe(state, event, reporter)
+            if loss is not None:
+                seen.add(decision)
+            yield loss
         if is_incomplete:
             yield Loss(
                 kind=LOSS_KIND_VOIDED_DECISION,
@@ -96,6 +99,13 @@ def scan_voided_decisions(replica: Replica) -> Iterator[Loss | None]:
                 "records for further revocations and retirements",
                 fix="souverixctl get audit --action events.voided",
             )
+
+
+def _identify_decision(event: _Event) -> _Event:
+    """Returns the same value for all events of one decision. Creating a role binding writes two aspects at once."""
+    if event.subject.startswith("bindings/"):
+        return event._replace(aspect="", stamp=hlc_to_ms(event.stamp))
+    return event
 
 
 def _iter_reports(state: FederationState, root_domain: str) -> Iterator[tuple[str, DroppedEvents]]:
@@ -141,12 +151,15 @@ def _describe(state: FederationState, event: _Event, reporter: str) -> Loss | No
     time = "an invalid time"
     with suppress(ValueError):
         time = f"{datetime.fromtimestamp(hlc_to_ms(event.stamp) // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
+    advice = "repeat it unless the attacker made it"
+    if collection == "bindings":
+        advice += ", and take the role and members from your own records, because reports omit them"
     return Loss(
         kind=LOSS_KIND_VOIDED_DECISION,
         domain=domain,
         resource=get_resource_name(domain, subject),
         message=f"the {description} by {event.principal[:MAX_NAME_LENGTH]!r} at {time} is void "
-        f"(reported by {reporter}); repeat it unless the attacker made it",
+        f"(reported by {reporter}); {advice}",
         fix=f"souverixctl {_build_command(aspect, domain, name)}",
     )
 

@@ -108,6 +108,22 @@ class Renewer:
             )
             return False
 
+    def refresh_pins(self) -> bool:
+        """Pins the downstream CAs that the context's own controller reports. The certificate is left unchanged.
+
+        Returns whether a CA has a new generation, and false if the request fails.
+        """
+        from souverix.trust.errors import TrustError
+        from souverix.v1.rotation_pb2 import GetTrustBundleRequest
+
+        if not self._context.tls:
+            return False
+        try:
+            _, has_new_pins = self._fetch_trust_bundle(self._context, GetTrustBundleRequest())
+        except (ClientError, TrustError):
+            return False
+        return has_new_pins
+
     def _check_certificate(self, warn: Callable[[str], None]) -> float:
         """Applies CA rotations and renews a user certificate that is due. Returns the seconds until the next check."""
         from souverix.trust.ca import compute_renewal_time

@@ -10,7 +10,9 @@ import pytest
 
 from controller.features.rotation.reconciler import RotationReconciler
 from souverix.agent.v1.nodelink_pb2 import Fence
+from souverix.client.errors import ClientError
 from souverix.client.pin_files import open_pin_file
+from souverix.client.renewal import Renewer
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.logs import EventLog
 from souverix.node.main import main as souverix_node
@@ -26,6 +28,7 @@ from tests.fleet.runtime import Host, run_command
 
 REPLACED = "replaced by a newer generation"
 REVOKED = "has been revoked"
+REVOKE_ZONE = "federation revoke-controller zone-control --reason stolen"
 
 
 @pytest.fixture
@@ -166,6 +169,27 @@ def test_users_reject_a_revoked_region_before_it_is_replaced(fleet: Fleet) -> No
     theft.rebuild(fleet, region)
     for controller in (region, zone):
         controller.ctl("get policies", user=bob)
+
+
+@pytest.mark.parametrize("options", [(), ("--void-since=5s",)])
+def test_the_revoking_client_rejects_the_host_immediately(
+    fleet: Fleet, zone: Controller, options: tuple[str, ...]
+) -> None:
+    fleet.advance(seconds=10)
+    zone.ctl("create policy zone/app --config app:host=old --yes")
+    fleet.advance(seconds=2)
+
+    assert "pins were updated" in fleet.root.ctl(REVOKE_ZONE, *options).err
+
+    assert REVOKED in zone.ctl("get policies", code=None).err
+
+
+def test_a_revocation_succeeds_without_the_trust_bundle(fleet: Fleet, zone: Controller) -> None:
+    with mock.patch.object(Renewer, "_fetch_trust_bundle", side_effect=ClientError("unavailable")):
+        output = fleet.root.ctl(REVOKE_ZONE)
+
+    assert f"{zone.id}: revoked" in output.out
+    assert "including this one" in output.err
 
 
 def test_users_stop_trusting_a_domain_that_the_thief_created(fleet: Fleet) -> None:

@@ -9,7 +9,9 @@ from contextlib import chdir
 from pathlib import Path
 
 from controller.fleet.trust import read_domain_trust
+from souverix.console.pages.attention import next_step_link
 from tests.fleet import theft
+from tests.fleet.console import console_page
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.node_config import config_of
 from tests.fleet.replication import assert_log_verifies, create_policy, policies
@@ -111,11 +113,40 @@ def test_replacement_closes_the_item_about_the_revoked_hosts_calls(fleet: Fleet)
     theft.revoke(fleet, zone)
     [item] = root.attention("REVOKED_CALLER")
     assert "--replace" in root.ctl(item.next_step.removeprefix("souverixctl ")).out
+    assert ">controller revoked<" in console_page(fleet, next_step_link(item, "/").url).text
 
     theft.rebuild(fleet, zone)
     fleet.advance(seconds=10)
 
     assert not root.attention("REVOKED_CALLER")
+
+
+def test_calls_of_a_replaced_host_are_audited(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    thief = theft.steal(fleet, zone)
+    thief.stop()
+    theft.revoke(fleet, zone)
+    theft.rebuild(fleet, zone)
+
+    thief.start()
+    fleet.advance(seconds=RECONNECT_TIME_S)
+
+    entries = root.ctl("get audit --reason-code CERTIFICATE_AUTHORITY_WITHDRAWN -o wide").out
+    assert "controller:zone-control was issued by a compromised CA" in entries
+
+
+def test_a_revocation_explains_why_the_attention_item_counts_fewer_events(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    since = theft.mark_time(fleet)
+    zone.ctl("create role-binding zone/door --role viewer --member user:eve")
+    fleet.advance(seconds=3)
+
+    output = root.ctl("federation revoke-controller zone-control --reason=x --void-since", since)
+    fleet.advance(seconds=5)
+
+    [item] = root.attention("EVENTS_DROPPED")
+    assert "voided 2 of the events" in item.cause
+    assert "3 events invalidated (including any audit entries" in output.out
 
 
 def test_stolen_region(fleet: Fleet) -> None:

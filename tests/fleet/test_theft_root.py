@@ -81,7 +81,7 @@ def test_confirmation_lists_the_voided_decisions_until_they_are_repeated(fleet: 
     assert list_fixes(root) == []
 
 
-def test_next_step_for_a_voided_new_role_binding_succeeds(fleet: Fleet) -> None:
+def test_a_voided_new_role_binding_is_listed_once_with_a_working_step(fleet: Fleet) -> None:
     root = fleet.root
     fleet.add_controller("zone")
     backup = root.back_up()
@@ -91,7 +91,9 @@ def test_next_step_for_a_voided_new_role_binding_succeeds(fleet: Fleet) -> None:
     theft.replace_root(fleet, backup)
 
     lines = root.ctl("federation confirm-membership --dry-run").out.splitlines()
-    [fix] = {line.partition("souverixctl ")[2] for line in lines if "role-binding" in line}
+    [fix] = [line.partition("souverixctl ")[2] for line in lines if "role-binding" in line]
+    [loss] = [line for line in lines if "/door" in line]
+    assert "members from your own records" in loss
     assert "user:eve" not in root.ctl(fix).out
 
 

@@ -187,6 +187,9 @@ def next_step_link(item: attention_pb2.AttentionItem, return_url: str) -> NextSt
         and not item.examples
     ):
         step = step._replace(url="jobs/{id}")
+    if kind == "revoked caller" and item.next_step.endswith("--kind controller-revoked"):
+        # The revocations page lists only certificates. The overview marks the domains of revoked controllers.
+        step = NextStepLink("View domains", f"/domains/{item.domain}")
     url = step.url.format(id=quote(short_name(item.resource)), back=quote(return_url))
     return NextStepLink(step.text, url if url.startswith("/") else domain_url + url)
 

@@ -78,7 +78,8 @@ class Theft:
         parent, voids_since_theft = self._start_parent(), self._rng.random() < 0.5
         self._record_contact(parent.name)
         options = ["--void-since", self._time] * voids_since_theft
-        parent.ctl(f"federation revoke-controller {self._host.id} --reason stolen", *options)
+        command = f"federation revoke-controller {self._host.id} --reason stolen"
+        parent.ctl(command, *options, user=theft.copy_admin(self._fleet, parent))
         self._world.record_revocation(self._domain)
         self._kept = set() if voids_since_theft else set(self._markers)
         for ancestor in _list_path(parent.name):

@@ -26,6 +26,7 @@ from tests.fleet.ground_truth.rollout_claims import RolloutChecker
 from tests.fleet.ground_truth.truth import PARENTS, Horizon, NodeState, Truth
 from tests.fleet.runtime import Host, run_command
 from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
+from tests.fleet.theft import copy_admin
 from tools.lab.channels import open_blocking_channel
 from tools.lab.stubs import Stub
 
@@ -319,7 +320,8 @@ class World:
 
     def revoke(self, domain: str) -> None:
         command = f"federation revoke-controller {domain}-control --reason stolen"
-        if not self.controllers[PARENTS[domain]].ctl(command, code=None).code:
+        parent = self.controllers[PARENTS[domain]]
+        if not parent.ctl(command, user=copy_admin(self.fleet, parent), code=None).code:
             self.record_revocation(domain)
 
     def record_revocation(self, domain: str) -> None:

@@ -17,6 +17,7 @@ from souverix.cli.output.times import time_ago
 from souverix.cli.requests import send
 from souverix.cli.results import Columns, build_field_columns, present, present_write
 from souverix.cli.session import Session
+from souverix.client.client import create_renewer
 from souverix.formats.bundle.root_chain import MAX_GENESIS_BYTES
 from souverix.formatting import format_count
 from souverix.settings.options import option
@@ -171,6 +172,8 @@ def revoke_controller(session: Session, controller: str, **option_values: Any) -
     outcome = (
         f"{controller}: revoked, {format_count(reply.voided_event_count, 'event')} invalidated"
     )
+    if reply.voided_event_count:
+        outcome += " (including any audit entries, which attention items do not count)"
     if reply.recovering and request.HasField("void_since"):
         session.output.warn(
             "the revoking controller is still recovering from a restore. --void-since also invalidates "
@@ -186,17 +189,28 @@ def revoke_controller(session: Session, controller: str, **option_values: Any) -
     if option_values["validate_only"]:
         session.output.note(f"dry run result: {outcome}")
     present_write(session, reply, outcome)
-    if not option_values["validate_only"]:
-        session.output.warn(
-            "clients, including this one, trust the revoked host until their next hourly check; "
-            "to check now, run: souverixctl auth renew"
-        )
     for description in reply.surviving_writes.descriptions:
         session.output.warn(f"not invalidated, because another controller signed it: {description}")
     if reply.surviving_writes.incomplete:
         session.output.warn(
             f"other controllers may have signed more writes for {controller}; see `souverixctl get audit "
             f"--via {controller}` and `souverixctl get attention --kind void-writes-copied`"
+        )
+    if not option_values["validate_only"]:
+        _refresh_pins(session)
+
+
+def _refresh_pins(session: Session) -> None:
+    """Makes this client reject a revoked host if possible, and says which clients still trust the host."""
+    if create_renewer(session.context).refresh_pins():
+        session.output.warn(
+            "this client's CA pins were updated, but other clients trust the revoked host until their "
+            "next hourly check; ask their users to run: souverixctl auth renew"
+        )
+    else:
+        session.output.warn(
+            "clients, including this one, may trust the revoked host until their next hourly check; "
+            "to check now, run: souverixctl auth renew"
         )
 
 
