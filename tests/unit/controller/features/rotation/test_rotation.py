@@ -224,13 +224,13 @@ async def test_zone_permissions_allow_viewing_its_rotation_but_not_changing_any(
     await to_thread(tree.operator.call, binding, ZONE)
     bob = Operator(tree.federation, ZONE, "bob")
     assert (await to_thread(bob.status, ZONE)).certificates
-    for at in (ZONE, ROOT):
+    for at, user in ((ZONE, bob), (ROOT, Operator(tree.federation, ROOT, "bob"))):
         for request in (
             StartRotationRequest(domain=ZONE),
             AdvanceRotationRequest(domain=ZONE, step=ROLL_BACK),
             rotation_pb2.GetRotationRequest(domain=REGION),
         ):
-            assert (await refusal(bob.call, request, at)).reason == "ACCESS_DENIED"
+            assert (await refusal(user.call, request, at)).reason == "ACCESS_DENIED"
 
 
 async def test_compromised_ca_is_no_longer_trusted(tree: Tree, clock: Clock) -> None:
