@@ -254,7 +254,7 @@ def _import(at: Replica, bundle: Bundle) -> Generator[list[Decide], list[Any], s
         elif status in (RunStatus.FORGED, RunStatus.OUT_OF_SCOPE):
             if sender in sender.fleet.controllers:  # Only a thief's bundle may have such runs.
                 _require_success(status.value)
-            return status.value
+            return str(status.value)
     if error := (yield from _repair(at, forks, sender.name)):
         return error
     skipped, resend_after = forks.skipped, forks.resend_after
