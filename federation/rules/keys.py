@@ -156,7 +156,8 @@ class KeyRing:
             for domain, incarnation in self._revocations.get(controller, ())
             if self.may_serve(controller, domain)
         )
-        return max([FIRST_INCARNATION, *self._generations.get(controller, ()), *revoked])
+        granted = self._generations.get(controller, frozenset())
+        return max(granted.union(revoked, [FIRST_INCARNATION]))
 
     def is_generation_plausible(self, controller: str, incarnation: str) -> bool:
         """Returns whether the incarnation's key generation is low enough to come from a grant that is missing here."""
