@@ -10,7 +10,7 @@ from controller.replica.continuity import WITNESS_FILE
 from souverix.formats.data_directory import DirectoryFormat, UnsupportedFormat
 
 DATA_FORMAT = DirectoryFormat(
-    version=4,
+    version=5,
     data_files=(WITNESS_FILE, "store.sqlite", SQLITE_FILE, EMBEDDED_ETCD_DIR),
     start_over="set the controller up again with `souverix-controller init` or `join`",
 )
