@@ -59,7 +59,7 @@ def receive_on_link(
     claims = _extract_claims(state, stream, run, verification)
     collision = _find_collision(proposal, scope, stream, claims)
     if collision is not None and collision.controller and _has_controller(state, stream.domain):
-        # A collision record is permanent, so it would let a stolen region disconnect its zones for good.
+        # A collision record cannot be undone, so a stolen region could disconnect its zones permanently.
         proposal.store_evidence(scope.peer, run, CONTROLLER_ID_IN_USE)
         return Receipt.QUARANTINED
     if (
