@@ -41,6 +41,10 @@ def release(sites: Sites, version: str, strategy: dict[str, Any] = STRATEGY) -> 
     sites.wait_until(lambda: sites.get_state() == "TAIL", step_s=5)
 
 
+def wait_until_completed(sites: Sites, site: Controller) -> None:
+    sites.wait_until(lambda: "COMPLETED" in site.ctl("get rollout global/sip").out, ROLLOUT_S)
+
+
 def get_site(sites: Sites) -> Any:
     """Returns the root's view of the only site."""
     request = rollout_pb2.ExplainRolloutRequest(name="domains/global/policies/sip")
@@ -431,14 +435,15 @@ def test_a_restored_site_gets_the_next_release(sites: Sites, island: Controller)
     sites.add_node("n1")
     backup = island.back_up()
     release(sites, "2.0")
-    carry(sites, root, island, 50)
+    carry(sites, root, island)
+    wait_until_completed(sites, island)
     carry(sites, island, root)
     release(sites, "3.0")
 
     island.restore(backup)
     root.send_bundle(island, "--full")
     sites.wait_until(lambda: remote.version == "3.0", ROLLOUT_S)
-    sites.wait(40)
+    wait_until_completed(sites, island)
     carry(sites, island, root)
 
     assert (remote.versions, sites.get_state()) == (["2.0", "3.0"], "COMPLETED")
