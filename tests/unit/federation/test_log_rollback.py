@@ -443,10 +443,10 @@ def test_a_second_truncation_keeps_the_events_that_await_reappending(
     assert not region.replayed().reappend_queue
 
 
-def test_a_parents_manifest_reveals_a_fork_without_any_events(
+def test_a_parents_manifest_reveals_a_rollback_or_fork_without_any_events(
     root: MemoryController, region: MemoryController
 ) -> None:
-    def contradicts_parent() -> bool:
+    def needs_full_bundle() -> bool:
         scope = LinkScope(region.state, "region-a", region.name, PeerRole.PARENT, root.name, ROOT)
         detector = BundleForkDetector(scope, region.identity.incarnation)
         read_on(detector.start(stream_positions(root.state, lambda _: True), ()), region.read)
@@ -455,10 +455,11 @@ def test_a_parents_manifest_reveals_a_fork_without_any_events(
     connected(region, root)
     end = forget(region, "v1")
     connected(region, root)
+    assert not needs_full_bundle()
     region.set_back(end)
-    assert not contradicts_parent()
+    assert needs_full_bundle(), "the lost control events may have retired the signing key"
     forget(region, "w1", "w2")
-    assert contradicts_parent()
+    assert needs_full_bundle()
 
 
 def test_only_the_later_of_two_concurrent_repairs_truncates(
