@@ -61,6 +61,7 @@ from souverix.trust.certificates import (
 )
 from souverix.trust.errors import CertificateRejected, Reason
 from souverix.trust.files import Credentials, ReloadedCredentials
+from souverix.trust.generations import get_generation
 from souverix.trust.identity import Identity, Kind
 from souverix.trust.lineage import get_lineage
 from souverix.v1.trust_pb2 import TrustBundle
@@ -347,16 +348,28 @@ class CertificateAuthenticator:
         trust = read_domain_trust(self._state, domain)
         if trust is None:
             return local_cas
-        # While a rebuilt controller resyncs its event log, the log still lists the CA of the replaced host.
-        is_resyncing = domain == self._own_domain and self._awaits_own_grant()
+        roots = trust.roots or [ca for ca in local_cas if certificate_identity(ca).is_root]
+        listed_cas = [ca for ca in (*trust.certificates, *roots) if not trust.is_withdrawn(ca)]
         if (
-            is_resyncing
+            domain == self._own_domain
             and local_cas
             and trust.is_foreign_key(compute_certificate_key_hash(local_cas[0]))
         ):
-            return local_cas
-        roots = trust.roots or [ca for ca in local_cas if certificate_identity(ca).is_root]
-        return [ca for ca in (*trust.certificates, *roots) if not trust.is_withdrawn(ca)]
+            # While a rebuilt controller resyncs its event log, the log still lists the CA of the replaced host.
+            if self._awaits_own_grant():
+                return local_cas
+            # The CA in use is orphaned (see `controller.features.rotation.orphans`). If the voided rotation raised the
+            # generation, the listed CAs are compromised.
+            if self._was_parent_revoked():
+                generation = get_generation(local_cas[0])
+                return [*local_cas, *(ca for ca in listed_cas if get_generation(ca) >= generation)]
+        return listed_cas
+
+    def _was_parent_revoked(self) -> bool:
+        records, restrictions = self._state.authority.records, self._state.validity.restrictions
+        record = records.get(self._own_domain)
+        parent = records.get(record.parent) if record else None
+        return parent is not None and bool(restrictions.revoked_incarnation(parent.controller))
 
     def find_withdrawn_issuer(self, der: bytes) -> WithdrawnCa | None:
         """Returns the withdrawn CA that issued a certificate, or None if there is none or `der` is malformed."""

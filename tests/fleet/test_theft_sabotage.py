@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
+from datetime import UTC, datetime
 from unittest import mock
 
 import pytest
 
 from controller.fleet.trust import read_domain_trust
+from controller.pki.key_store import KeyStore
 from controller.pki.signing import Ed25519Signer
 from federation.events.aspects import KEY_GRANT
 from federation.events.chain import build_sealed_runs
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.writes.ancestor_keys import AncestorKeys
+from souverix.trust.ca import IssuingCa
 from tests.fleet import theft
 from tests.fleet.fleet import RECONNECT_TIME_S, ROOT, TRUST_DOMAIN, Controller, Fleet
 from tests.fleet.replication import create_policy, policies
@@ -116,6 +119,71 @@ def test_voided_rotation_of_a_compromised_ca_is_recovered_only_with_the_signing_
 
     create_policy(zone, "zone/after", durable_at=ROOT)
     assert count_compromised_cas() == 1
+
+
+@pytest.mark.parametrize(
+    ("stolen", "steps"),
+    [
+        ("region", ("start", "switch --force")),
+        ("region", ("start --compromised-since 1s", "switch --force", "finish --force")),
+        ("root", ("start", "switch --force", "finish --force")),
+    ],
+    ids=["switched", "compromised", "finished"],
+)
+def test_voided_rotation_is_recovered_across_an_air_gap(
+    fleet: Fleet, stolen: str, steps: tuple[str, ...]
+) -> None:
+    root = fleet.root
+    parent = root if stolen == "root" else fleet.add_controller("region", level="regional")
+    site = fleet.add_air_gapped_controller("site", parent)
+
+    def exchange_bundles(*options: str) -> None:
+        for sender, receiver in ((parent, site), (site, parent)):
+            receiver.ctl("bundle import --yes", *sender.export_bundle(receiver, *options))
+            fleet.advance(seconds=5)
+
+    def read_ca() -> IssuingCa:
+        ca = KeyStore(site.data_dir).load_ca(datetime.now(UTC))
+        assert ca is not None
+        return ca
+
+    exchange_bundles()
+    fleet.add_node("edge", site)
+    first_ca, backup, since = read_ca(), root.back_up(), theft.mark_time(fleet)
+    local_admin, site.admin = site.admin, root.admin
+    for step in steps:
+        parent.ctl(f"pki rotation {step} site")
+        exchange_bundles()
+    key = read_ca().key.public_key()
+    assert key != first_ca.key.public_key()
+    site.admin = theft.issue_user(fleet, site, local_admin)
+
+    if parent is root:
+        theft.replace_root(fleet, backup)
+        root.confirm_membership()
+    else:
+        theft.revoke(fleet, parent, since)
+        theft.rebuild(fleet, parent)
+    exchange_bundles("--full")
+    create_policy(site, "site/between")
+    fleet.advance(seconds=RECONNECT_TIME_S)
+    assert "LIVE" in site.ctl("get nodes").out
+    if "compromised" in steps[0]:
+        assert "UNAUTHENTICATED" in site.ctl("get nodes", user=local_admin, code=None).err
+    exchange_bundles()
+    fleet.advance(seconds=RECONNECT_TIME_S)
+
+    trust = read_domain_trust(theft.replica_of(parent).state, "site")
+    assert trust is not None
+    assert trust.certificates == (read_ca().certificate,)
+    assert read_ca().key.public_key() == key
+    assert trust.is_withdrawn(first_ca.certificate)
+    assert bool(trust.compromised_cas) == ("compromised" in steps[0])
+    assert "between" in policies(root, "site")
+    fleet.add_node("new", site)
+    root.ctl("auth renew")
+    for user in (site.admin, root.admin):
+        assert site.ctl("get nodes", user=user).out.count("LIVE") == 2
 
 
 def assert_zone_works(fleet: Fleet, zone: Controller) -> None:
