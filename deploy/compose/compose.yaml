@@ -151,7 +151,7 @@ services:
       test: [CMD, openssl, s_client, -connect, "127.0.0.1:8443", -verify_return_error, -CAfile, /etc/souverix/console.crt]
     ports: ["127.0.0.1:8443:8443"]
     # /var/tmp holds bundles while users upload or download them.
-    volumes: ["console-config:/etc/souverix:ro", /var/tmp]
+    volumes: ["console-config:/etc/souverix:ro", "console:/var/lib/souverix-console", /var/tmp]
 
   # Prints a console sign-in URL for the operator: docker compose run --rm login
   login:
@@ -171,6 +171,7 @@ volumes:
   region-a-config:
   etcd-config:
   console-config:
+  console:
   etcd-1:
   etcd-2:
   etcd-3:

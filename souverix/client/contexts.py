@@ -77,6 +77,8 @@ class Context:
     cert: str = ""
     key: str = ""
     ca: str = ""
+    #: File in which the client saves its CA pins. Set it if the client cannot write next to the root CA file.
+    ca_pins: str = ""
     #: File with an OIDC token. It is reread for every RPC to pick up refreshed tokens.
     token_file: str = ""
     #: An OIDC token, for applications that act on behalf of several users. Not allowed in the contexts file.

@@ -1,4 +1,4 @@
-"""Stores a client's CA pins next to its root CA file, and verifies controllers with them.
+"""Stores a client's CA pins, by default next to its root CA file, and verifies controllers with them.
 
 If the file cannot be written, the pins last as long as the process. Certificates are parsed only when a pin is missing
 or has failed, because `cryptography` takes longer to load than many commands take to run.
@@ -31,11 +31,14 @@ REFRESH_INTERVAL_S = 86_400.0
 
 
 class PinFile:
-    """The pins that belong to one root CA file. Get an instance from `open_pin_file`."""
+    """The pins that belong to one root CA file. Get an instance from `open_pin_file` or `find_context_pins`.
 
-    def __init__(self, roots: Path) -> None:
+    The file contains trust anchors, so it must belong to the owner of `roots`, or to the current user if that is None.
+    """
+
+    def __init__(self, path: Path, roots: Path | None) -> None:
         self._roots = roots
-        self.path = roots.with_suffix(".pins.json")
+        self.path = path
         self._pins = CaPins()
         self._version: object = None
         self._update_lock = threading.Lock()
@@ -45,8 +48,7 @@ class PinFile:
         try:
             stat = self.path.stat()
             version = (stat.st_ino, stat.st_mtime_ns, stat.st_size)
-            # The file contains trust anchors, so it must come from the user who controls the roots.
-            if version != self._version and stat.st_uid == self._roots.stat().st_uid:
+            if version != self._version and stat.st_uid == self._read_trusted_uid():
                 self._pins, self._version = _decode(self.path.read_bytes()), version
         except (OSError, ValueError, TypeError, LookupError, AttributeError):
             if self._version is not None and not os.path.exists(self.path):
@@ -64,21 +66,32 @@ class PinFile:
             pins = self.read()
             yield pins
             with suppress(OSError):
-                if self._roots.stat().st_uid == os.geteuid():
+                if self._read_trusted_uid() == os.geteuid():
                     write_durably(self.path, _encode(pins))
                     self.read()
+
+    def _read_trusted_uid(self) -> int:
+        return self._roots.stat().st_uid if self._roots else os.geteuid()
 
 
 @functools.lru_cache(maxsize=64)
 def open_pin_file(roots: Path) -> PinFile:
     """Returns the pins for the absolute path of a root CA file. All clients in the process share them."""
-    return PinFile(roots)
+    return PinFile(roots.with_suffix(".pins.json"), roots)
+
+
+@functools.lru_cache(maxsize=64)
+def _open_configured_pin_file(path: Path) -> PinFile:
+    return PinFile(path, None)
 
 
 def find_context_pins(context: Context) -> tuple[PinFile, str]:
     """Returns a TLS context's pin file, and the key of its server in `CaPins.anchors`."""
-    roots = Path(context.tls_files()[2]).absolute()
-    return open_pin_file(roots), context.server_name or context.server
+    if context.ca_pins:
+        file = _open_configured_pin_file(Path(context.ca_pins).absolute())
+    else:
+        file = open_pin_file(Path(context.tls_files()[2]).absolute())
+    return file, context.server_name or context.server
 
 
 class ContextVerifier:
@@ -156,7 +169,8 @@ def _is_federation_root(ca: x509.Certificate) -> bool:
 
 def _encode(pins: CaPins) -> bytes:
     domains = {"/".join(path): pin for path, pin in pins.domains.items()}
-    return json.dumps({"domains": domains, "anchors": pins.anchors}).encode()
+    contacts = {"/".join(path): keys for path, keys in pins.contacts.items()}
+    return json.dumps({"domains": domains, "contacts": contacts, "anchors": pins.anchors}).encode()
 
 
 def _decode(data: bytes) -> CaPins:
@@ -166,7 +180,13 @@ def _decode(data: bytes) -> CaPins:
             tuple(generations), key, tuple(ancestor_keys), is_revoked
         )
     for server, (pem, name, cas, digest, verified_s) in document["anchors"].items():
-        pins.anchors[server] = Anchor(
-            pem, name, tuple(CaRef(*ca) for ca in cas), digest, verified_s
+        refs = tuple(
+            CaRef(domain, generation, key, tuple(alternate_keys), is_revoked)
+            for domain, generation, key, alternate_keys, is_revoked in cas
         )
+        pins.anchors[server] = Anchor(pem, name, refs, digest, verified_s)
+    for path, keys in document["contacts"].items():
+        pins.contacts[tuple(path.split("/"))] = {
+            key: tuple(generations) for key, generations in keys.items()
+        }
     return pins

@@ -205,6 +205,8 @@ class Renewer:
         The CAs are ranked under the sender's own, so that a thief's claims end with its replacement. The sender is
         known only if its pin was the same before and after the call.
         """
+        from souverix.trust.certificates import MAX_CHAIN_LENGTH
+
         file, server = find_context_pins(context)
         for _ in range(2):
             before = file.read().anchors.get(server)
@@ -218,6 +220,8 @@ class Renewer:
                         [_decode_ca(ca) for ca in path.cas]
                         for path in reply.descendants
                         if path.ByteSize() <= MAX_CA_PATH_BYTES
+                        and len(path.cas) <= MAX_CHAIN_LENGTH
+                        and not any("/" in ca.domain for ca in path.cas)
                     ]
                     pins.learn_descendants(after.cas, descendants)
                     return reply.bundle, pins.get_generations() != old_generations

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+import tempfile
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -50,7 +51,21 @@ def main() -> None:
 @_config_option
 def run(path: Path) -> None:
     """Serve the console until SIGTERM or SIGINT."""
-    _with_console(path, lambda console: asyncio.run(console.serve()), transient_code=EXIT_TEMPFAIL)
+
+    def serve(console: Any) -> None:
+        directory = console.settings.state_dir
+        try:
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            tempfile.TemporaryFile(dir=directory).close()
+        except OSError as error:
+            click.echo(
+                f"souverix-console: cannot write to state_dir {directory}: {error.strerror}",
+                err=True,
+            )
+            sys.exit(EXIT_TEMPFAIL if is_transient(error) else EXIT_CONFIG)
+        asyncio.run(console.serve())
+
+    _with_console(path, serve, transient_code=EXIT_TEMPFAIL)
 
 
 @main.command()

@@ -49,6 +49,7 @@ class SharedConsole:
         self._context = Context(
             server=",".join(controller.addresses),
             ca=str(controller.ca),
+            ca_pins=str(settings.state_dir / "roots.pins.json"),
             server_name=controller.server_name,
             # A placeholder: controllers identify the user by the token.
             principal="user:console",

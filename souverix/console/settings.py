@@ -73,6 +73,8 @@ class ConsoleSettings:
     controller: ControllerSection
     #: The listen address. Without `[tls]`, it must be a loopback address, for example behind a reverse proxy.
     listen: Address = "127.0.0.1:8443"
+    #: The directory in which the console saves its CA pins, so that it rejects a replaced controller after a restart.
+    state_dir: Path = Path("/var/lib/souverix-console")
     tls: TlsSection | None = None
     #: Without this section, users can sign in only with a certificate.
     sign_in: SignInSection | None = None

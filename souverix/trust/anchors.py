@@ -26,7 +26,7 @@ from souverix.trust.certificates import (
     verify_chain,
 )
 from souverix.trust.errors import CertificateRejected, Reason
-from souverix.trust.generations import get_alternate_key, get_generation
+from souverix.trust.generations import get_alternate_keys, get_generation
 from souverix.trust.identity import NODES_LABEL, get_domain_dns_name
 
 
@@ -47,7 +47,7 @@ def get_ca_refs(cas: Sequence[x509.Certificate]) -> tuple[CaRef, ...]:
             domain,
             get_generation(ca),
             compute_certificate_key_hash(ca).hex(),
-            get_alternate_key(ca),
+            get_alternate_keys(ca),
         )
         for domain, ca in by_domain.items()
     )
@@ -101,6 +101,9 @@ def verify_server(
             "the server name to the one that you expect",
         )
     pins.require(anchor.cas)
+    # Any CA can certify another domain's public key. Only a name that the key itself has signed shows where it serves.
+    if anchor.server_name in get_dns_names(chain.leaf):
+        pins.record_contact(anchor.cas)
     return anchor
 
 
@@ -116,6 +119,7 @@ def _is_site_move(previous: Anchor, anchor: Anchor, name: str, pins: CaPins) -> 
         and pins.accepts(previous.cas)
         and previous.server_name != _strip_nodes_label(name.lower())
         and not anchor.server_name.endswith(f".{previous.server_name}")
+        and all(ca.key != anchor.cas[-1].key for ca in anchor.cas[:-1])
     )
 
 

@@ -214,7 +214,7 @@ class IssuingCa:
         permit_dns: Sequence[str] = (),
         may_delegate: bool = True,
         generation: int = 0,
-        alternate_key: bytes = b"",
+        alternate_keys: Sequence[bytes] = (),
         renewed_from: x509.Certificate | None = None,
     ) -> x509.Certificate:
         """Issues an intermediate CA certificate. Raises `NameInvalid`, `CertificateRejected`.
@@ -227,7 +227,7 @@ class IssuingCa:
             permit_dns: DNS subtrees that the new CA may issue server names in, besides its domain's DNS name.
             may_delegate: Whether the new CA may issue further CA certificates.
             generation: The CA generation (see `souverix.trust.generations`).
-            alternate_key: The hash of the domain's other CA key, during a planned rotation.
+            alternate_keys: The hashes of the other keys in the CA's planned rotations.
             renewed_from: An earlier certificate for the same key.
         """
         issuer = self.identity
@@ -255,8 +255,7 @@ class IssuingCa:
         names = [] if renewed_from is None else [lineage_name(renewed_from, now - BACKDATE_MARGIN)]
         if generation:
             names.append(generation_name(generation))
-        if alternate_key:
-            names.append(alternate_key_name(alternate_key))
+        names.extend(map(alternate_key_name, alternate_keys))
         validity = (now - BACKDATE_MARGIN, self._compute_expiry(now, lifetime))
         return _sign_certificate(
             self.key, self.certificate.subject, identity, public_key, validity, extensions, names
@@ -269,7 +268,7 @@ class IssuingCa:
         at: datetime,
         *,
         supersedes: Sequence[x509.Certificate] = (),
-        alternate_key: bytes = b"",
+        alternate_keys: Sequence[bytes] = (),
     ) -> x509.Certificate:
         """Issues a CA certificate with the same domain and constraints as `template`.
 
@@ -288,7 +287,7 @@ class IssuingCa:
             generation=next_generation(supersedes, at)
             if supersedes
             else highest_generation([template], at),
-            alternate_key=alternate_key,
+            alternate_keys=alternate_keys,
             renewed_from=template if public_key == template.public_key() else None,
         )
 

@@ -6,14 +6,14 @@ generation, so that clients accept both CAs and the rotation can be rolled back.
 Like the lineage (`souverix.trust.lineage`), the generation is a directoryName subject alternative name with a single
 dnQualifier attribute, `generation:<number>`. A certificate without it has generation 0.
 
-A CA that is re-signed during its planned rotation also names the rotation's other key, as `alternate:<key hash>`.
-Clients then know that both keys belong to one controller, and compare the generations that they have issued.
+A re-signed CA also names the other keys of its planned rotations, even rolled-back ones, as `alternate:<key hash>`.
+Clients then know that these keys belong to one controller, and compare the generations that they have issued.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from datetime import datetime
 from typing import Final
 
@@ -35,12 +35,12 @@ _ALTERNATE_KEY: Final = re.compile(r"alternate:([0-9a-f]{64})")
 
 def get_generation(ca: x509.Certificate) -> int:
     """Returns a CA certificate's generation, or 0 if it has no valid one."""
-    return int(_find_qualifier(ca, _GENERATION) or 0)
+    return int(next(_iter_qualifiers(ca, _GENERATION), 0))
 
 
-def get_alternate_key(ca: x509.Certificate) -> str:
-    """Returns the hexadecimal hash of the other key in a CA's planned rotation, or an empty string."""
-    return _find_qualifier(ca, _ALTERNATE_KEY)
+def get_alternate_keys(ca: x509.Certificate) -> tuple[str, ...]:
+    """Returns the hexadecimal hashes of the other keys in a CA's planned rotations."""
+    return tuple(_iter_qualifiers(ca, _ALTERNATE_KEY))
 
 
 def highest_generation(cas: Iterable[x509.Certificate], now: datetime) -> int:
@@ -70,10 +70,9 @@ def _qualifier_name(value: str) -> x509.DirectoryName:
     return x509.DirectoryName(x509.Name([x509.NameAttribute(NameOID.DN_QUALIFIER, value)]))
 
 
-def _find_qualifier(ca: x509.Certificate, pattern: re.Pattern[str]) -> str:
+def _iter_qualifiers(ca: x509.Certificate, pattern: re.Pattern[str]) -> Iterator[str]:
     for name in get_extension(ca, x509.SubjectAlternativeName) or ():
         if isinstance(name, x509.DirectoryName):
             for attribute in name.value.get_attributes_for_oid(NameOID.DN_QUALIFIER):
                 if match := pattern.fullmatch(str(attribute.value)):
-                    return match[1]
-    return ""
+                    yield match[1]

@@ -247,8 +247,25 @@ def test_users_reject_the_former_domain_of_a_stolen_site(fleet: Fleet, zone: Con
     assert not pin_file.read().accepts(former_cas)
 
 
-def test_a_stolen_child_gains_nothing_when_both_keys_of_its_parent_are_signed_again(
-    fleet: Fleet,
+def test_a_sites_own_user_rejects_its_former_domain(fleet: Fleet, zone: Controller) -> None:
+    fleet.add_controller("region", level="regional")
+    fleet.ctl("--context", "before", "auth", "join", zone.create_token("--user", "bob"))
+    fleet.advance(seconds=30)
+    files = TrustFiles.in_directory(fleet.credentials_of("before"))
+    fleet.root.ctl("federation move zone --new-parent region --as moved --yes")
+    fleet.advance(seconds=30)
+    server = (f"--server={zone.address}", f"--tls={fleet.credentials_of(fleet.root.admin)}")
+    token = fleet.ctl(*server, "create", "token", "moved", "--user=bob").out.strip()
+
+    fleet.ctl("--context", "after", "auth", "join", token)
+
+    assert not open_pin_file(files.roots).read().accepts(get_ca_refs(files.read().ca_chain))
+    fleet.ctl("--context", "after", "auth", "whoami")
+
+
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+def test_a_stolen_child_gains_nothing_when_its_rotating_parent_is_signed_again(
+    fleet: Fleet, is_rolled_back: bool
 ) -> None:
     region, path = fleet.add_controller("region", level="regional"), ("global", "region", "zone")
     fleet.add_controller("zone", region)
@@ -256,6 +273,10 @@ def test_a_stolen_child_gains_nothing_when_both_keys_of_its_parent_are_signed_ag
     fleet.advance(seconds=30)
     (_, next_cas), pins = read_ca_refs(fleet.root, *path), CaPins()
     pins.learn((*next_cas, CaRef("site", 4, "replacement")))
+    if is_rolled_back:
+        for step in ("switch --force", "rollback", "finish --force"):
+            region.ctl(f"pki rotation {step} zone")
+            fleet.advance(seconds=10)
 
     theft.rebuild(fleet, region)
     fleet.advance(seconds=RECONNECT_TIME_S)

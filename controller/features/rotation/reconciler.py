@@ -55,6 +55,7 @@ from souverix.trust.certificates import (
     to_der,
 )
 from souverix.trust.errors import KeyUnavailable
+from souverix.trust.generations import get_generation
 from souverix.trust.keys import TlsKey, new_tls_key, public_key_hash, to_pem
 
 _log = logging.getLogger(__name__)
@@ -280,7 +281,9 @@ class RotationReconciler(Reconciler[str]):
                     if find_issuer(cert, [ca.certificate])
                     or self._is_revoked_or_withdrawn(trust, cert)
                     else await issuer.sign(
-                        partial(ca.issue_successor, alternate_key=_find_alternate_key(trust, cert)),
+                        partial(
+                            ca.issue_successor, alternate_keys=_list_alternate_keys(trust, cert)
+                        ),
                         cert.public_key(),
                         cert,
                         issuer.now(),
@@ -368,10 +371,14 @@ class RotationReconciler(Reconciler[str]):
         proposal.write(*report_key(self._domain), report, principal=self.principal)
 
 
-def _find_alternate_key(trust: DomainTrust, ca: x509.Certificate) -> bytes:
-    """Returns the hash of the other key in a planned rotation of `ca`, or an empty value."""
-    keys = set(map(compute_certificate_key_hash, trust.certificates))
-    return min(keys - {compute_certificate_key_hash(ca), *trust.withdrawn}, default=b"")
+def _list_alternate_keys(trust: DomainTrust, ca: x509.Certificate) -> list[bytes]:
+    """Returns the hashes of the other keys in the planned rotations of `ca`, including those that have ended."""
+    keys = {
+        compute_certificate_key_hash(other)
+        for other in trust.known_cas
+        if get_generation(other) == get_generation(ca)
+    }
+    return sorted(filter(trust.is_uncompromised_key, keys - {compute_certificate_key_hash(ca)}))
 
 
 async def _generate_next_key(issuer: Issuer, trust: DomainTrust) -> TlsKey:

@@ -82,6 +82,10 @@ console:
   enabled: false
   tlsSecret: ""                    # a Secret with the HTTPS certificate (tls.crt and tls.key)
   signInSecret: ""                 # optional: a Secret with the OIDC client secret in the key client-secret
+  caSecret: ""                     # optional: a Secret whose roots.pem verifies the controller; defaults to the controller's
+  storage:                         # volume for the CA pins
+    size: 1Gi
+    className: ""
   # Console configuration; see docs/reference/settings.md#shared-console. The chart sets addresses and TLS paths.
   settings:
     public_url: ""                 # such as https://console.example.net

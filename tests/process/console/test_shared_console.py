@@ -13,6 +13,7 @@ import httpx
 import pytest
 from playwright.sync_api import Browser
 
+from souverix.client.pin_files import PinFile
 from souverix.trust.files import IDENTITY_FILE, ROOTS_FILE
 from souverix.trust.identity import Kind
 from tests.process.console.consoles import fields_in, http_client, wait_for_update
@@ -40,6 +41,7 @@ class Shared:
     provider: OidcProvider
     ctl: Ctl
     log: Path
+    state_dir: Path
 
     @contextmanager
     def browser(self, person: str = "") -> Iterator[httpx.Client]:
@@ -101,6 +103,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shared]:
         settings = directory / "console.toml"
         settings.write_text(
             f'public_url = "{url}"\nlisten = "127.0.0.1:{port}"\n'
+            f'state_dir = "{directory / "state"}"\n'
             f'[tls]\ncertificate = "{identity}"\nkey = "{identity}"\n'
             f'[controller]\naddresses = ["{user_address}"]\nca = "{roots}"\n'
             f'[sign_in]\nissuer = "{provider.issuer}"\nclient_id = "{CLIENT}"\n'
@@ -109,7 +112,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shared]:
         command = [sys.executable, "-m", "souverix.console.main", "run", "--config", str(settings)]
         program = federation.start_program("console", command)
         wait_until(lambda: accepts_connections(port), "the console")
-        yield Shared(url, roots, provider, ctl, program.log_path)
+        yield Shared(url, roots, provider, ctl, program.log_path, directory / "state")
 
 
 def test_sign_in_redirects_to_the_original_page(shared: Shared) -> None:
@@ -124,6 +127,12 @@ def test_sign_in_redirects_to_the_original_page(shared: Shared) -> None:
         assert page.url == f"{shared.url}/nodes/n1?at="
         assert "Desired and actual" in page.text
         assert "Sign out alice" in page.text
+
+
+def test_ca_pins_are_saved_in_the_state_directory(shared: Shared) -> None:
+    with shared.browser("alice") as browser:
+        assert browser.get("/nodes/n1").status_code == 200
+    assert (TOP,) in PinFile(shared.state_dir / "roots.pins.json", None).read().domains
 
 
 def test_session_cookie_is_protected(shared: Shared) -> None:

@@ -155,3 +155,30 @@ async def test_a_machine_with_an_old_certificate_pins_the_replacement(site: Site
         site.serve(site.stolen)
         with pytest.raises(Unreachable, match=REPLACED):
             await dialer.open([site.context.server], tls)
+
+
+async def test_a_configured_pin_file_outlives_the_process(site: Site) -> None:
+    file = site.directory / "pins.json"
+    site.context = replace(site.context, ca_pins=str(file))
+    await site.connect(site.rebuilt)
+    # Nothing is cached for another path, as in a new process.
+    site.context = replace(site.context, ca_pins=str(file.rename(file.with_stem("restarted"))))
+    with pytest.raises(Unreachable, match=REPLACED):
+        await site.connect(site.stolen)
+
+
+async def test_a_replacement_also_supersedes_the_name_from_before_a_move(site: Site) -> None:
+    former_name, name = "region.global.fleet.example", "moved.global.fleet.example"
+    moved = site.parent.issue_ca(site.stolen.key.public_key(), "moved", site.now, generation=2)
+    await site.connect(site.stolen, former_name)
+    await site.connect(IssuingCa(site.stolen.key, (moved, *site.parent.certificates)), name)
+    await site.connect(authority_below(site.parent, "moved", site.now, 3), name)
+    open_pin_file.cache_clear()
+
+    for ca, server_name in (
+        (site.stolen, former_name),
+        (site.stolen, ""),
+        (authority_below(site.stolen, "child", site.now, 99), ""),
+    ):
+        with pytest.raises(Unreachable, match=REPLACED):
+            await site.connect(ca, server_name)

@@ -76,6 +76,20 @@ def test_example_configurations_are_valid(helm: Path, example: str, tmp_path: Pa
         assert hosts == names
 
 
+def test_console_keeps_its_pins_and_can_trust_another_ca(helm: Path, tmp_path: Path) -> None:
+    made, file = objects(helm, "region", "--set=console.caSecret=own"), tmp_path / "console.toml"
+    file.write_text(made["ConfigMap", "x-console"]["data"][file.name])
+    settings, pod = load_settings(file), made["Deployment", "x-console"]["spec"]["template"]["spec"]
+    volumes = {volume["name"]: volume for volume in pod["volumes"]}
+    mounts = {
+        Path(mount["mountPath"]): volumes[mount["name"]]
+        for mount in pod["containers"][0]["volumeMounts"]
+    }
+    assert mounts[settings.controller.ca.parent]["secret"]["secretName"] == "own"
+    claim = mounts[settings.state_dir]["persistentVolumeClaim"]["claimName"]
+    assert ("PersistentVolumeClaim", claim) in made
+
+
 def test_global_values_apply_to_all_pods_and_component_values_to_their_own(
     helm: Path, tmp_path: Path
 ) -> None:

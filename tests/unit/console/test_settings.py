@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from click.testing import CliRunner
@@ -47,3 +48,12 @@ def test_check_reports_the_missing_file(tmp_path: Path) -> None:
     checked = CliRunner().invoke(main, ["check", "--config", str(file)])
     assert checked.exit_code == EXIT_CONFIG
     assert "roots.pem" in checked.output
+
+
+def test_console_does_not_start_if_it_cannot_save_its_pins(tmp_path: Path) -> None:
+    file = write_settings(tmp_path)
+    file.write_text(f'state_dir = "{file}/state"\n{file.read_text()}')
+    with mock.patch("souverix.client.Context.credentials"):
+        result = CliRunner().invoke(main, ["run", "--config", str(file)])
+    assert result.exit_code == EXIT_CONFIG
+    assert "cannot write to state_dir" in result.output

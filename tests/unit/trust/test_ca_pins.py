@@ -140,16 +140,9 @@ def test_an_address_follows_a_moved_site_but_never_returns_to_its_former_domain(
     certificate = parse_der(certify_successor(REBUILT, move, NOW)[0])
     moved, pins = IssuingCa(ZONE.key, (certificate, *REBUILT.certificates)), CaPins()
 
-    def answer(ca: IssuingCa, previous: IssuingCa) -> None:
-        key, servers = new_tls_key().public_key(), ServerNames([], [ZONE_ADDRESS])
-        leaf = ca.issue(key, Kind.CONTROLLER, "site", NOW, servers=servers)
-        chain = [to_der(each) for each in (leaf, *ca.intermediates)]
-        anchor = build_anchor(previous.certificates)
-        verify_server(chain, ROOT.certificates, ZONE_ADDRESS, pins, anchor)
-
-    answer(moved, previous=ZONE)
+    contact(moved, pins, previous=ZONE)
     with pytest.raises(CertificateRejected, match="was the controller"):
-        answer(ZONE, previous=moved)
+        contact(ZONE, pins, previous=moved)
 
 
 def test_a_client_rejects_a_domain_that_it_cannot_pin(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -182,9 +175,64 @@ def test_a_thief_cannot_use_up_the_pins(monkeypatch: pytest.MonkeyPatch) -> None
 
     pins.require([root, CaRef("contacted", 2, "new")])
     revocation = CaRef("region", 6, is_revoked=True)
-    pins.learn_descendants([root], [[CaRef("reported", 2, "new")], [revocation]])
+    zone = [revocation, CaRef("zone", 0, "z"), CaRef("site", 1, "s")]
+    pins.learn_descendants([root], [[CaRef("reported", 2, "new")], zone])
 
-    assert {path[-1] for path in pins.domains} == {"global", "region", "contacted", "reported"}
+    assert {path[-1] for path in pins.domains} >= {
+        "region",
+        "contacted",
+        "reported",
+        "zone",
+        "site",
+    }
+    assert len(pins.domains) == 8
+
+
+@pytest.mark.parametrize("is_thief_first", [True, False])
+def test_an_unrevoked_thief_displaces_only_its_own_reports(
+    monkeypatch: pytest.MonkeyPatch, is_thief_first: bool
+) -> None:
+    monkeypatch.setattr("souverix.trust.ca_pins.MAX_REPORTED_PINS", 12)
+    monkeypatch.setattr("souverix.trust.ca_pins.MAX_PINS", 24)
+    pins, (root, region, stolen) = CaPins(), parse_chain("g0 r5 t3")
+    invented = [[region, stolen, CaRef(f"false-{n}", 1, "t")] for n in range(100)]
+    honest = [[region, CaRef("sibling", 2, "new")], [CaRef("east", 1, "e"), CaRef("far", 2, "new")]]
+
+    pins.learn_descendants([root], invented + honest if is_thief_first else honest + invented)
+
+    assert len(pins.domains) == 12
+    for *ancestors, ca in honest:
+        assert not pins.accepts([root, *ancestors, CaRef(ca.domain, 1, "replaced")])
+
+
+def certify_zone_key(parent: IssuingCa, domain: str, generation: int) -> IssuingCa:
+    certificate = parent.issue_ca(ZONE.key.public_key(), domain, NOW, generation=generation)
+    return IssuingCa(ZONE.key, (certificate, *parent.certificates))
+
+
+def contact(ca: IssuingCa, pins: CaPins, previous: IssuingCa | None = None) -> None:
+    key, servers = new_tls_key().public_key(), ServerNames([], [ZONE_ADDRESS])
+    leaf = ca.issue(key, Kind.CONTROLLER, "site", NOW, servers=servers)
+    chain = [to_der(each) for each in (leaf, *ca.intermediates)]
+    anchor = build_anchor(previous.certificates) if previous else None
+    verify_server(chain, ROOT.certificates, ZONE_ADDRESS, pins, anchor)
+
+
+def test_a_thief_cannot_fake_a_move_to_a_child_of_the_former_domain() -> None:
+    moved = certify_zone_key(REBUILT, "moved", 1)
+    with pytest.raises(CertificateRejected, match="was the controller"):
+        contact(certify_zone_key(ZONE, "alias", 2), CaPins(), previous=moved)
+
+
+def test_other_domains_cannot_supersede_the_key_of_a_moved_site() -> None:
+    pins, moved = CaPins(), certify_zone_key(REBUILT, "moved", 1)
+    contact(ZONE, pins)
+    contact(moved, pins)
+
+    for ca in (ZONE, certify_zone_key(authority_below(REBUILT, "thief", NOW), "moved", 9)):
+        pins.revoke(get_ca_refs(ca.certificates))
+
+    contact(moved, pins)
 
 
 def test_the_error_distinguishes_a_revocation_from_a_replacement() -> None:

@@ -3,7 +3,7 @@
 {{- $component := .Values.console }}
 {{- $controller := dict "addresses" (include "souverix.addresses" (list . 7443) | fromJsonArray) "ca" "/etc/souverix/roots/roots.pem" "server_name" .Values.controller.serverName }}
 {{- $tls := dict "certificate" "/etc/souverix/tls/tls.crt" "key" "/etc/souverix/tls/tls.key" }}
-{{- $set := dict "listen" "0.0.0.0:8443" "controller" $controller "tls" $tls }}
+{{- $set := dict "listen" "0.0.0.0:8443" "state_dir" "/var/lib/souverix-console" "controller" $controller "tls" $tls }}
 {{- if $component.signInSecret }}
 {{- $_ := set $set "sign_in" (dict "client_secret_file" "/etc/souverix/sign-in/client-secret") }}
 {{- end }}
@@ -63,6 +63,7 @@ spec:
             {{- if $component.signInSecret }}
             - {name: sign-in, mountPath: /etc/souverix/sign-in, readOnly: true}
             {{- end }}
+            - {name: state, mountPath: /var/lib/souverix-console}
             - {name: tmp, mountPath: /tmp}
             # Holds bundles while users upload or download them.
             - {name: tmp, mountPath: /var/tmp}
@@ -71,7 +72,7 @@ spec:
           configMap: {name: {{ $name }}}
         - name: roots
           secret:
-            secretName: {{ .Values.controller.caSecret | default .Values.controller.tlsSecret }}
+            secretName: {{ $component.caSecret | default .Values.controller.caSecret | default .Values.controller.tlsSecret }}
             # Mount only the root certificates, not the private key.
             items: [{key: roots.pem, path: roots.pem}]
         - name: tls
@@ -80,8 +81,17 @@ spec:
         - name: sign-in
           secret: {secretName: {{ $component.signInSecret }}, defaultMode: 0440}
         {{- end }}
+        - name: state
+          persistentVolumeClaim: {claimName: {{ $name }}}
         - name: tmp
           emptyDir: {}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: {{ $name }}
+  labels: {{- include "souverix.labels" (list . "console") | nindent 4 }}
+spec: {{- include "souverix.claim" $component.storage | nindent 2 }}
 ---
 apiVersion: v1
 kind: Service

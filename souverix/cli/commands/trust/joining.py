@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import IO, Any
 
@@ -18,9 +18,9 @@ from souverix.cli.commands.trust.ca_files import (
     require_files_absent,
 )
 from souverix.cli.session import Session, Verb
-from souverix.client.contexts import SCHEDULE_FILE, ContextsFile
+from souverix.client.contexts import SCHEDULE_FILE, Context, ContextsFile
 from souverix.client.errors import BadInput
-from souverix.client.pin_files import open_pin_file
+from souverix.client.pin_files import find_context_pins, open_pin_file
 from souverix.join.child import read_request, request_child_grant
 from souverix.join.listener import (
     IssuedChain,
@@ -33,8 +33,10 @@ from souverix.join.pending_key import KEY_FILE, load_or_create_pending_key
 from souverix.join.replica import download_replica_backup
 from souverix.join.token import Token, read_token_options
 from souverix.settings.options import option
+from souverix.trust.anchors import get_ca_refs
 from souverix.trust.ca import new_csr
 from souverix.trust.certificates import certificate_identity
+from souverix.trust.errors import TrustError
 from souverix.trust.files import Credentials, TrustFiles, write_file, write_identity, write_roots
 from souverix.trust.identity import Kind, check_identity_name
 from souverix.trust.keys import TlsKey, to_pem
@@ -98,10 +100,33 @@ def join(session: Session, token: str, from_file: str) -> None:
     }
     save_context(name, {**fields, "tls": str(directory)})
     (directory / KEY_FILE).unlink()
+    _distrust_former_domains(contexts, credentials)
     if session.output.is_table:
         session.output.line(f"signed in as {credentials.identity.principal} in context {name}")
     else:
         session.output.document({"context": name, "principal": credentials.identity.principal})
+
+
+def _distrust_former_domains(contexts: ContextsFile, credentials: Credentials) -> None:
+    """Revokes a moved site's former domain in the contexts whose certificates the site issued before the move.
+
+    Those contexts have their own pins, and can no longer reach a genuine controller to learn of a theft.
+    """
+    issuer = get_ca_refs(credentials.ca_chain)[-1]
+    for name in contexts.contexts:
+        with suppress(BadInput, TrustError):
+            context = Context(**contexts.get_fields(name))
+            if not context.tls:
+                continue
+            cas = get_ca_refs(TrustFiles.in_directory(Path(context.tls)).read().ca_chain)
+            ca = cas[-1]
+            if (
+                ca.key == issuer.key
+                and ca.domain != issuer.domain
+                and ca.generation < issuer.generation
+            ):
+                with find_context_pins(context)[0].update() as pins:
+                    pins.revoke(cas)
 
 
 def _context_in_use_error(context: str) -> BadInput:
