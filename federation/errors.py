@@ -66,12 +66,6 @@ class ManualChangeProtected(WrongState):
     reason = "MANUAL_CHANGE"
 
 
-class WritePreempted(WrongState):
-    """The write would have no effect, because the current value has a forged causal context."""
-
-    reason = "WRITE_PREEMPTED"
-
-
 class SigningKeyNotActive(WrongState):
     """The controller currently cannot sign events, so it cannot accept writes."""
 

@@ -48,7 +48,7 @@ from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
 from federation.writes import deferred_revocations
 from federation.writes.domains import WriteEvent
-from federation.writes.proposal import Proposal, is_preempted
+from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import build_cut
 from souverix.internal.v1.facts_pb2 import CatchUpTarget, LogRolledBack, StreamSealed
 from souverix.v1 import audit_pb2
@@ -375,9 +375,7 @@ def _children_awaiting_target(
     }
     for domain in sorted(records, key=last_write_offset):
         record, scope = records[domain], _build_scope(state, identity, tree.records[domain])
-        if not _has_reachable_target(scope, record) and not is_preempted(
-            state, _get_target_key(domain), origin
-        ):
+        if not _has_reachable_target(scope, record):
             yield tree.records[domain], record
 
 

@@ -55,7 +55,6 @@ from federation.events.aspects import (
 )
 from federation.events.identifiers import Aspect, Key
 from federation.state.state import FederationState
-from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2, node_pb2
 
 #: The fields whose drift can be unknown, in the bit order of `DriftComparison.drift_unknown`. `COMPONENTS_FIELD`
@@ -156,19 +155,19 @@ def digest_node_inputs(
     parts.append(spec.component_type.encode())
     placement = bodies.get(PLACEMENT)
     if NODE_ASSIGNMENT in bodies or (placement is not None and placement.assignment_generation):
-        parts += _iter_assignment_inputs(get_assigned_node(), placement)
+        parts += _iter_assignment_inputs(get_assigned_node())
     if actual_state is not None:
         parts += _report_inputs(domain, subject, actual_state, spec)
     return _digest(parts)
 
 
-def _iter_assignment_inputs(
-    node: AssignedNode, placement: facts_pb2.Placement | None
-) -> Iterator[bytes]:
+def _iter_assignment_inputs(node: AssignedNode) -> Iterator[bytes]:
     """Yields the parts of a node's assignment that affect its drift, serialized for hashing."""
     # A pinned revision may no longer be in the policy history, in which case the cache key does not cover its tags.
     is_selected = (node.is_selected_by(*pin) for pin in sorted(node.record.pins.items()))
-    yield bytes([record.is_in_transit(node.record, placement), *is_selected])
+    yield bytes(
+        [record.is_in_transit(node.facts, node.domain, node.subject, node.record), *is_selected]
+    )
     yield record.get_assignment_cache_key(node.record)
 
 

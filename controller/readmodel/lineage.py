@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from federation.events.aliases import ALIAS_PREFIX
 from federation.events.codec import Write
 from federation.events.identifiers import Dot, Key, Origin, StreamId
 from federation.events.merge import Siblings, merge
@@ -46,7 +47,11 @@ def causal_predecessors(ref: EventRef, event: event_pb2.Event) -> list[EventRef]
 
 def predecessors_in_domain(ref: EventRef, event: event_pb2.Event) -> list[EventRef]:
     """Like `causal_predecessors`, but stays in the event's domain instead of following a move."""
-    predecessors = [EventRef(ref.key, _dot_from_message(dot)) for dot in event.context]
+    predecessors = [
+        EventRef(ref.key, _dot_from_message(dot))
+        for dot in event.context
+        if not dot.incarnation.startswith(ALIAS_PREFIX)
+    ]
     if event.own_seen:
         predecessors.append(EventRef(ref.key, Dot(ref.dot.origin, event.own_seen)))
     return predecessors

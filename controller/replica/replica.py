@@ -192,9 +192,6 @@ class Replica:
             telemetry,
             self.authorizer,
             WriteArrivalWaiter(self.state, self.changes),
-            start_incarnation=lambda: self.handle_log_rollback(
-                self.incarnation, self.state.controller
-            ),
         )
         #: Identifies the log; set once the log is open.
         self.log_nonce = b""

@@ -7,7 +7,7 @@ it.
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
@@ -29,9 +29,7 @@ from federation.errors import (
     InvalidField,
     InvalidWrite,
     RequestIdReused,
-    WritePreempted,
 )
-from federation.events.aspects import STREAM_SEALED
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, B, Key, StreamId
 from federation.events.merge import compute_conflict_id
@@ -40,7 +38,7 @@ from federation.rules.authority import WriteDecision, WriteRoute
 from federation.state.requests import request_digest
 from federation.state.state import FederationState
 from federation.writes.forwarded_requests import ForwardedRequests
-from federation.writes.proposal import Proposal, can_escape_preemption, is_preempted
+from federation.writes.proposal import Proposal
 from souverix.telemetry.port import NOOP_TELEMETRY, Telemetry
 from souverix.v1 import receipt_pb2
 
@@ -180,9 +178,7 @@ class Writer:
         telemetry: Telemetry = NOOP_TELEMETRY,
         authorizer: Authorizer | None = None,
         arrivals: WriteArrivalWaiter | None = None,
-        start_incarnation: Callable[[], Awaitable[object]] | None = None,
     ) -> None:
-        self._start_incarnation = start_incarnation
         self._arrivals = arrivals
         self._authorizer = authorizer
         self._telemetry = telemetry
@@ -212,16 +208,10 @@ class Writer:
             )
         journal = self._journal()
         with self._telemetry.span("write.commit") as span:
-            try:
-                commit_result = await journal.submit(
-                    lambda proposal: self._decide_traced(span.context, call, journal, proposal),
-                    span.context,
-                )
-            except WritePreempted:
-                can_escape = not call.validate_only and can_escape_preemption(self._state)
-                if can_escape and self._start_incarnation is not None:
-                    await self._start_incarnation()  # Raises a retryable error.
-                raise
+            commit_result = await journal.submit(
+                lambda proposal: self._decide_traced(span.context, call, journal, proposal),
+                span.context,
+            )
         decision = commit_result.value
         if decision.forward_to:
             try:
@@ -336,7 +326,6 @@ class Writer:
         )
         call.decide(context)
         drafts = proposal.drafts_since(savepoint)
-        _require_effective(self._state, drafts)
         closed_conflicts = tuple(
             _build_closed_conflict(stream.domain, write)
             for stream, write in drafts
@@ -455,25 +444,6 @@ class Writer:
         """Returns this controller's domain, then its ancestors up to the root."""
         path = self._state.authority.get_path(self._own_domain)
         return list(reversed(path)) if path else [self._own_domain]
-
-
-def _require_effective(state: FederationState, drafts: list[tuple[StreamId, Write]]) -> None:
-    """Raises `WritePreempted` if the merge would ignore one of a request's writes.
-
-    A controller's revocation is exempt, because it takes effect even if it is superseded.
-    """
-    for stream, write in drafts:
-        key = Key(stream.domain, write.subject, write.aspect)
-        if is_preempted(state, key, write.origin) and all(
-            other.aspect != STREAM_SEALED for _, other in drafts
-        ):
-            writers = ", ".join(sorted({each.origin.controller for each in state.siblings(key)}))
-            raise WritePreempted(
-                f"cannot write {key.subject} in domain {key.domain}: its current value, from {writers}, "
-                f"claims to supersede future writes of {state.controller}; find the controller that "
-                "forged this claim in the event log, and revoke it with --void-since",
-                domain=key.domain,
-            )
 
 
 def _build_closed_conflict(domain: str, write: Write) -> receipt_pb2.ClosedConflict:

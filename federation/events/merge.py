@@ -15,7 +15,8 @@ For example, controllers A and B both have write A1, and then write to the same 
 While there are several siblings, readers see the one with the highest `Precedence`: the latest authority term, then the
 highest weight, then the latest timestamp. The origin and sequence number break ties.
 
-Grow-only aspects are the exception to the invariant: they keep every write, regardless of contexts.
+Grow-only aspects are the exception to the invariant: they keep every write, regardless of contexts. A write can also
+require a second citation, to defeat a forged context (`federation.events.aliases`).
 
 The sibling set is a multi-value register (Shapiro et al., "A comprehensive study of Convergent and Commutative
 Replicated Data Types", 2011) built on dotted version vectors (`federation.events.causality`). The precedence rules are
@@ -29,8 +30,9 @@ import hashlib
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
+from federation.events.aliases import supersedes
 from federation.events.aspects import EXISTENCE
-from federation.events.causality import CausalContext, has_seen, join
+from federation.events.causality import CausalContext, join
 from federation.events.codec import Term, Write
 from federation.events.identifiers import B, Dot, Key, as_dot
 from souverix.v1 import conflict_pb2
@@ -100,7 +102,7 @@ def merge(siblings: Siblings, write: Write) -> Siblings:
         )
     origin, sequence, context = write.origin, write.sequence, write.context
     if len(siblings) == len(context) == 1:
-        # Fast path: the write directly follows the only current value, whose context cannot include the write.
+        # Fast path: the write directly follows the only current value, which has no alias and cannot cite the write.
         [current_write] = siblings
         current_context = current_write.context
         if (
@@ -108,18 +110,20 @@ def merge(siblings: Siblings, write: Write) -> Siblings:
             and current_write.sequence < sequence
             and (
                 not current_context
-                or (len(current_context) == 1 and current_context[0].sequence < sequence)
+                or (
+                    len(current_context) == 1
+                    and current_context[0].sequence < current_write.sequence
+                )
             )
         ):
             return (write,)
     concurrent_writes = []
     for sibling in siblings:
-        sibling_sequence = sibling.sequence
-        if sibling.origin == origin and sibling_sequence == sequence:
+        if sibling.origin == origin and sibling.sequence == sequence:
             return siblings
-        if has_seen(sibling.context, origin, sequence):
+        if supersedes(sibling.context, write):
             return siblings
-        if not has_seen(context, sibling.origin, sibling_sequence):
+        if not supersedes(context, sibling):
             concurrent_writes.append(sibling)
     return (*concurrent_writes, write) if concurrent_writes else (write,)
 

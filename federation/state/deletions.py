@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 from federation.events.aspects import DECLARED, EXISTENCE
 from federation.events.causality import CausalContext, covers, join
 from federation.events.codec import Write
-from federation.events.identifiers import Aspect, Dot, Key, Origin
+from federation.events.identifiers import Aspect, Dot, Key, Origin, StreamId
 from federation.events.merge import Siblings
 from souverix.internal.v1 import aspect_pb2, event_pb2
 
@@ -40,14 +40,25 @@ _AUTOMATIC_ASPECTS = frozenset(
 
 
 def deletion_context(
-    siblings: Callable[[Key], Siblings], domain: str, subject: str
+    siblings: Callable[[Key], Siblings],
+    received: Callable[[StreamId], int],
+    domain: str,
+    subject: str,
 ) -> CausalContext:
     """Returns the causal context for deleting a resource, which covers all of its current values.
 
-    `siblings` returns the concurrent values of a key.
+    `siblings` returns the concurrent values of a key, and `received` the length of a stream. A value's citation of an
+    event that has not been received could be forged, and would hide concurrent updates, so it is not inherited.
     """
     writes = (write for aspect in VALUE_ASPECTS for write in siblings(Key(domain, subject, aspect)))
-    return join((write.context, write.dot) for write in writes)
+
+    def limit_context(write: Write) -> CausalContext:
+        return tuple(
+            Dot(origin, min(sequence, received(StreamId(domain, origin, write.aspect.lane))))
+            for origin, sequence in write.context
+        )
+
+    return join((limit_context(write), write.dot) for write in writes)
 
 
 def is_deleted(aspects: Mapping[Aspect, Siblings]) -> bool:

@@ -23,6 +23,7 @@ from federation.rules.validity import ValidityChecker
 from federation.state.applied import TRANSITION_ASPECTS, AppliedCommit, AuditItem, as_audit_item
 from federation.state.deletions import is_deleted
 from federation.state.digests import Section, StateDigests
+from federation.state.preempted_writes import PreemptedWrites
 from federation.state.requests import IdempotencyCache
 from federation.state.table import SubjectTable
 
@@ -33,6 +34,8 @@ CORE_ASPECTS = frozenset(aspect for aspect in DECLARED if aspect.options.HasFiel
 class MergeTarget(Protocol):
     """The parts of `FederationState` that the fast path uses."""
 
+    controller: str
+    preempted_writes: PreemptedWrites
     table: SubjectTable
     digests: StateDigests
     streams: dict[StreamId, StreamState]
@@ -56,7 +59,9 @@ def merge_fast_path(
         writes: The stream's next unapplied writes.
         applied_commit: Collects the changes. Consecutive fast-path writes to one key are reported once.
     """
-    if state.validity.truncations:
+    if state.validity.truncations or (
+        state.preempted_writes and stream.origin.controller == state.controller
+    ):
         yield from writes
         return
     domain, origin, lane = stream
@@ -100,7 +105,13 @@ def merge_fast_path(
                 yield write
                 continue
             [replaced] = previous
-            is_reported = replaced.sequence > last_applied and replaced.origin == origin
+            if replaced.origin == origin:
+                is_reported = replaced.sequence > last_applied
+            elif replaced.origin.controller == state.controller:
+                yield write  # Its context may be forged.
+                continue
+            else:
+                is_reported = False
             previous_checksum = crc32(replaced.raw, replaced.sequence)
         if aspect.contested and is_deleted(aspects):
             yield write  # The deletion may have been concurrent.

@@ -76,6 +76,7 @@ from federation.state.deletions import find_lost_values, is_deleted
 from federation.state.digests import RANKING_ASPECTS, Section, StateDigests
 from federation.state.dropped_events import DroppedEvents
 from federation.state.fast_path import merge_fast_path
+from federation.state.preempted_writes import PreemptedWrites, is_cited
 from federation.state.requests import IdempotencyCache
 from federation.state.run_applier import MergeFunctions, RunApplier
 from federation.state.stream_directory import StreamDirectory
@@ -139,6 +140,7 @@ class FederationState:
         self.evidence = RejectedRuns()
         #: Local events that a fork repair dropped and that must be reappended.
         self.reappend_queue = ReappendQueue()
+        self.preempted_writes = PreemptedWrites()
         self.dropped = DroppedEvents()
         self.voided = VoidedEvents(self.table, self.streams)
         #: For each domain, the timestamp of the authority record that started the master-of-record's tenure.
@@ -478,6 +480,8 @@ class FederationState:
         if is_new and stream_state.applied and stream.origin.incarnation != FIRST_INCARNATION:
             # Other streams may be waiting for lost events of the writer's previous incarnation.
             self._needs_recheck = True
+            if stream.origin.controller == self.controller:
+                self.preempted_writes.forget_before(stream.origin.incarnation)
 
     def _merge_fast_path(
         self, stream: StreamId, writes: Iterable[Write], applied_commit: AppliedCommit
@@ -504,17 +508,14 @@ class FederationState:
             self.confirmations.record_unconfirmed(stream, key, write)
         aspects = self.table.mutable_aspects(domain, subject)
         previous = aspects.get(aspect)
-        if self.validity.truncations and write.origin.controller == self.controller:
+        if write.origin.controller == self.controller:
+            self.preempted_writes.record_applied(key, write)
             self.reappend_queue.record_applied(key, write)
         if previous is None:
             aspects[aspect] = (write,)
         else:
             siblings = merge(previous, write)
-            if self.validity.truncations:
-                for masked_write in self.validity.find_masked_writes(
-                    stream, (*previous, write), siblings
-                ):
-                    self.reappend_queue.masked_writes[key] = masked_write
+            self._find_wrongly_superseded(stream, key, (*previous, write), siblings)
             if siblings is previous:
                 self._handle_superseded_write(stream, key, write, previous, applied_commit)
                 return
@@ -540,6 +541,29 @@ class FederationState:
             applied_commit.keys += self.confirmations.record_confirmation(
                 stream.domain, write.body()
             )
+
+    def _find_wrongly_superseded(
+        self, stream: StreamId, key: Key, merged: Siblings, siblings: Siblings
+    ) -> None:
+        """Queues the local writes that a merge has dropped, although no writer of the `siblings` had seen them."""
+        if self.validity.truncations:
+            for masked_write in self.validity.find_masked_writes(stream, merged, siblings):
+                self.reappend_queue.masked_writes[key] = masked_write
+        is_replaced_locally = stream.origin.controller == self.controller and merged[-1] in siblings
+        if is_replaced_locally or key.aspect in ACCUMULATING_ASPECTS:
+            return
+        dropped = [
+            each
+            for each in merged
+            if each.origin.controller == self.controller and each not in siblings
+        ]
+        if not dropped:
+            return
+        origin = max(each.origin for each in dropped)
+        writes = tuple(each for each in dropped if each.origin == origin)
+        is_genuine = is_cited(writes, siblings, self.streams[stream._replace(origin=origin)])
+        if not is_genuine and origin.incarnation == self.get_own_incarnation():
+            self.preempted_writes[key] = (*self.preempted_writes.get(key, ()), *writes)
 
     def _handle_superseded_write(
         self,

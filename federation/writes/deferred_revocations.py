@@ -24,7 +24,7 @@ from federation.events.incarnations import choose_generation, get_generation_end
 from federation.events.merge import context_after
 from federation.rules.keys import index_stream_ends
 from federation.state.state import FederationState
-from federation.writes.proposal import Proposal, is_preempted
+from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import build_cut, last_incarnation
 from souverix.internal.v1.facts_pb2 import KeyGrant, RevocationTarget, StreamSealed
 
@@ -154,11 +154,9 @@ def iter_due_targets(state: FederationState, identity: Identity) -> Iterator[Str
     A target is replaced if this controller no longer has its events, because the child could then never reach it.
     """
     for revocation in state.validity.restrictions.list_deferred():
-        if (
-            _list_upstream(state, revocation)[:1] == (identity.controller,)
-            and not _has_reached_target(state, revocation)
-            and not is_preempted(state, _get_target_key(revocation), identity.origin)
-        ):
+        if _list_upstream(state, revocation)[:1] == (
+            identity.controller,
+        ) and not _has_reached_target(state, revocation):
             yield revocation
 
 

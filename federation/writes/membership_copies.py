@@ -30,7 +30,7 @@ from federation.events.codec import Write, dot_to_message
 from federation.events.identifiers import Aspect, Key, Lane, Origin, StreamId
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
-from federation.writes.proposal import MAX_EVENT_BYTES, Proposal, is_preempted
+from federation.writes.proposal import MAX_EVENT_BYTES, Proposal
 from federation.writes.transfers import authority_key
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import authority_pb2
@@ -277,9 +277,9 @@ def _is_lost(state: FederationState, own_domain: str, decision: MembershipDecisi
             for value in values
             if value.origin.controller in trusted_controllers
         )
-    if any(value.stamp == write.stamp or covers(value.context, write.dot) for value in values):
-        return False
-    return not is_preempted(state, key, Origin(state.controller, state.get_own_incarnation()))
+    return not any(
+        value.stamp == write.stamp or covers(value.context, write.dot) for value in values
+    )
 
 
 def _reinstate(proposal: Proposal, decision: MembershipDecision) -> None:

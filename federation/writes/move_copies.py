@@ -42,7 +42,7 @@ from federation.state.moves import (
 )
 from federation.state.state import FederationState
 from federation.writes.domains import effective_conflict_strategy
-from federation.writes.node_chains import ValueReader
+from federation.writes.node_chains import ValueReader, get_next_epoch
 from federation.writes.placement import (
     copy_write,
     find_late_writes,
@@ -133,7 +133,7 @@ def _return_node(proposal: Proposal, move: DomainMove, subject: str) -> None:
     departure = key.require(proposal)
     placement = Placement(
         domain=move.source,
-        epoch=departure.epoch + 1,
+        epoch=get_next_epoch(departure.epoch),
         chain_id=departure.chain_id,
         reason=f"the move of {move.source} was cancelled",
     )

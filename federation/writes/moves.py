@@ -151,7 +151,10 @@ def start_move(proposal: Proposal, move: DomainMove) -> None:
     move.coordinator, move.phase = proposal.identity.controller, move_pb2.MOVE_PHASE_ORDERED
     # Consider only this controller's own IDs, because a downstream controller could write the maximum value.
     used_ids = [previous_move.order_id for previous_move in coordinated_moves(proposal.state)]
-    move.order_id = max(proposal.wall_ms, max(used_ids, default=0) + 1)
+    # Only a stolen predecessor can have used the upper half of the range, which would leave no higher ID.
+    move.order_id = max([proposal.wall_ms, *(used + 1 for used in used_ids if used < 2**63)])
+    while move.order_id in used_ids:
+        move.order_id += 1
     move.start_time.FromMilliseconds(proposal.wall_ms)
     _write_move(proposal, move, move.source, move.parent)
 

@@ -5,6 +5,8 @@ into a *chain*, in which the highest epoch is current. Two unconnected chains wi
 their epochs cannot be compared. Once an ancestor has moved a node out of a controller's subtree, that controller's
 placements no longer count, whatever their epoch.
 
+A stolen controller can skip to the last epoch. The epoch then stays there, and time orders the node's further moves.
+
 The nearest common ancestor awards the ID to the node that it saw first, and writes a collision record for the other
 (`federation.state.name_collisions`). From that ancestor upwards, the ID refers to the winner. The losing node keeps
 working within its own subtree.
@@ -32,6 +34,9 @@ from souverix.internal.v1 import event_pb2, facts_pb2
 #: Number of decoded placements to cache, matching the number of nodes that the store keeps in memory. Every node
 #: request needs a placement. The cache key is the event's bytes, which are immutable.
 PLACEMENT_CACHE_SIZE = 20_000
+
+#: The highest epoch that a placement can encode.
+LAST_EPOCH = 2**64 - 1
 
 
 class ValueReader(Protocol):
@@ -61,6 +66,11 @@ class _PlacementFields(NamedTuple):
     domain: str
     moved_from: str
     chain_id: str
+
+
+def get_next_epoch(*epochs: int) -> int:
+    """Returns the epoch for a placement that replaces placements with the given epochs."""
+    return min(max(epochs) + 1, LAST_EPOCH)
 
 
 def find_placement_chains(
@@ -223,11 +233,17 @@ def _build_chain(
     for domain, write in chain.items():
         epoch, target, *_ = _decode_placement(write.raw)
         claim_count += target == domain
+        tie_break = (False, -write.stamp)
+        if epoch == LAST_EPOCH:
+            # A mover rewrites a former domain's placement after late writes, even if the node has moved on.
+            is_chain_end = _decode_placement(chain.get(target, write).raw).domain == target
+            key = Key(domain, write.subject, PLACEMENT)
+            tie_break = (is_chain_end, state.effective_stamp(key, write))
         candidates.append(
             (
                 write.origin.controller not in former_writers,
                 epoch,
-                -write.stamp,
+                tie_break,
                 target,
                 target == domain or _is_valid_reference(state, write, target),
             )

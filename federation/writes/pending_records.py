@@ -7,7 +7,7 @@ from itertools import chain
 
 from federation.events.aspects import CONFIRMATION, DROPPED_EVENTS, KEY_GRANT
 from federation.events.clock import MAX_AHEAD_MS, ms_to_hlc
-from federation.events.identifiers import Key, Lane, Origin, StreamId
+from federation.events.identifiers import Key, Lane, StreamId
 from federation.state.conflicts import UnrecordedConflict
 from federation.state.state import FederationState
 from federation.state.timestamp_caps import (
@@ -16,7 +16,7 @@ from federation.state.timestamp_caps import (
     caps_for_future_events,
     original_time_ms,
 )
-from federation.writes.proposal import Proposal, is_preempted
+from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 
 
@@ -84,9 +84,7 @@ def iter_pending_drop_records(
             )
             stored_record = key.read(state)
             is_outdated = record.count > 0 if stored_record is None else stored_record != record
-            if is_outdated and not is_preempted(
-                state, key, Origin(state.controller, state.get_own_incarnation())
-            ):
+            if is_outdated:
                 yield key, record
 
 

@@ -48,7 +48,7 @@ from federation.state.moves import (
 )
 from federation.state.name_collisions import has_domain_in_scope
 from federation.state.state import FederationState
-from federation.writes.node_chains import find_placement_chains, placement_chain_id
+from federation.writes.node_chains import find_placement_chains, get_next_epoch, placement_chain_id
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import aspect_pb2, assignment_pb2, event_pb2, facts_pb2
 from souverix.v1 import connectivity_pb2
@@ -164,7 +164,9 @@ def move_node(
                 )
     placement = facts_pb2.Placement(
         domain=new_domain,
-        epoch=old_placement.body().epoch + 1,
+        epoch=get_next_epoch(
+            old_placement.body().epoch, *_iter_epochs(proposal, subject, old_domain)
+        ),
         moved_from_domain=old_domain,
         chain_id=placement_chain_id(old_domain, old_placement),
         reason=reason,
@@ -186,6 +188,15 @@ def move_node(
             unconfirmed=unconfirmed,
         )
     return placement
+
+
+def _iter_epochs(proposal: Proposal, subject: str, home_domain: str) -> Iterator[int]:
+    """Yields the epochs of all placements of the node in `home_domain`. A forged one can exceed the current one."""
+    domains = proposal.state.domains_of_subject.get(subject, ())
+    for chain in find_placement_chains(proposal.state, proposal, subject, domains):
+        if chain.home_domain == home_domain:
+            for domain in chain.domains:
+                yield PLACEMENT.require(proposal, domain, subject).epoch
 
 
 def _require_no_id_collision(

@@ -16,8 +16,9 @@ from typing import Any, NamedTuple
 from google.protobuf.message import DecodeError
 
 from federation.errors import InvalidWrite
+from federation.events.aliases import find_alias, protect, supersedes
 from federation.events.aspects import AUDIT, AUTHORITY, DECLARED, GENESIS
-from federation.events.causality import CausalContext, covers, has_seen, join
+from federation.events.causality import CausalContext
 from federation.events.chain import (
     EPOCH_NONCE_BYTES,
     Signer,
@@ -40,7 +41,6 @@ from federation.events.identifiers import (
     Identity,
     Key,
     Lane,
-    Origin,
     StreamId,
     as_key,
 )
@@ -78,26 +78,9 @@ RUN_OVERHEAD_BYTES = 384
 #: Size of `Event.audit_stamp`, which is added when the commit is built.
 AUDIT_TIMESTAMP_BYTES = 9
 
-
-def is_preempted(state: FederationState, key: Key, origin: Origin) -> bool:
-    """Returns whether the next write to `key` by `origin` would be ignored because of a forged causal context.
-
-    A forged context can claim to supersede writes that do not exist yet. A reconciler would retry such a write forever.
-    """
-    if key.aspect.grow_only:
-        return False
-    sequence = state.received(get_own_stream(key.domain, origin, key.aspect)) + 1
-    return any(has_seen(sibling.context, origin, sequence) for sibling in state.siblings(key))
-
-
-def can_escape_preemption(state: FederationState) -> bool:
-    """Returns whether a preempted controller should start a new incarnation, which no existing context can cite.
-
-    Only an ancestor can preempt it. Once that ancestor is revoked, it cannot repeat the claim, but an honest write may
-    have inherited the claim.
-    """
-    ancestors = state.authority.list_upstream_controllers(state.controller)
-    return any(map(state.validity.restrictions.revoked_incarnation, ancestors))
+#: Approximate size above which a causal context must have been padded. A genuine one has a few entries.
+MAX_CONTEXT_BYTES = 16 * 1024
+DOT_OVERHEAD_BYTES = 20
 
 
 class BuiltCommit(NamedTuple):
@@ -284,15 +267,9 @@ class Proposal:
         key = as_key((domain, subject, aspect))
         stream = get_own_stream(domain, self._origin, aspect)
         siblings: Siblings = self.siblings(key) if aspect != AUDIT else ()
-        causal_context = (
-            context_after(() if aspect.grow_only else siblings) if context is None else context
-        )
-        resolves = self._resolved_dots(key, siblings, causal_context) if len(siblings) > 1 else ()
         sequence = self._next_sequences.get(stream) or self.state.received(stream) + 1
-        if has_seen(causal_context, self._origin, sequence):
-            # An inherited claim on this controller's future writes would outlast the forger's revocation.
-            others = (dot for dot in causal_context if dot.origin != self._origin)
-            causal_context = join([(tuple(others), Dot(self._origin, sequence - 1))])
+        causal_context = self._build_context(key, siblings, sequence, context)
+        resolves = self._resolved_dots(key, siblings, causal_context) if len(siblings) > 1 else ()
         term = self._terms.get(domain) or self.state.authority.get_term(domain)
         if stamp is None:
             stamp = self._clock.tick(self._clock_ms)
@@ -314,7 +291,9 @@ class Proposal:
             report=report,
             moved_from=moved_from,
             request_digest=request_digest,
-            deletes=deletion_context(self.siblings, domain, subject) if is_deletion else None,
+            deletes=deletion_context(self.siblings, self.state.received, domain, subject)
+            if is_deletion
+            else None,
             last_write_wins=last_write_wins,
             is_master=self.state.authority.is_master_of_record(self._origin.controller, domain),
             provenance=provenance,
@@ -362,6 +341,30 @@ class Proposal:
             self._track_control_write(domain, aspect, body)
         return write
 
+    def _build_context(
+        self, key: Key, siblings: Siblings, sequence: int, context: CausalContext | None
+    ) -> CausalContext:
+        """Returns a new write's causal context, which no forged context among `siblings` can make ineffective."""
+        if key.aspect.grow_only:
+            return context or ()
+        known = context_after(siblings)
+        if context is None:
+            if not known or (len(known) == 1 and known[0].sequence < sequence):
+                return known
+            context = known
+        size = sum(len("".join(dot.origin).encode()) + DOT_OVERHEAD_BYTES for dot in context)
+        if size > MAX_CONTEXT_BYTES:
+            # Inheriting invented origins could make every later write to the key too large.
+            aliases = {alias.origin for alias in map(find_alias, siblings) if alias}
+            context = tuple(
+                dot
+                for dot in context
+                if dot.origin in aliases
+                or dot.origin == self._origin
+                or self.state.received(StreamId(key.domain, dot.origin, key.aspect.lane))
+            )
+        return protect(context, Dot(self._origin, sequence), known, self.wall_ms)
+
     def _is_first_write_of_request(self, write: Write) -> bool:
         """Returns whether this is the first write of a request that has an ID."""
         request = (write.principal, write.request_id)
@@ -405,7 +408,7 @@ class Proposal:
 
         The result is empty unless `context` covers all of the key's concurrent values.
         """
-        if not all(covers(context, sibling.dot) for sibling in siblings):
+        if not all(supersedes(context, sibling) for sibling in siblings):
             return ()
         return tuple(
             sorted(write.dot for write in conflicting_writes(key, siblings, self.state.rank))
@@ -459,6 +462,7 @@ class Proposal:
             )
         )
         sequence = self._next_sequences.get(new_stream) or self.state.received(new_stream) + 1
+        context = self._build_context(key, siblings, sequence, context)
         resolves = self._resolved_dots(key, siblings, context) if len(siblings) > 1 else ()
         encoded_event = with_context(dropped_write.raw, self._origin, context, resolves)
         write = dropped_write._replace(

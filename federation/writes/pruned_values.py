@@ -28,7 +28,7 @@ from federation.events.identifiers import Dot, Identity, Key, Origin, StreamId
 from federation.events.incarnations import get_generation
 from federation.events.merge import context_after
 from federation.state.state import FederationState
-from federation.writes.proposal import Proposal, is_preempted
+from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2
 
 _REQUESTS = "pruned-values"
@@ -67,9 +67,7 @@ def _get_request_key(identity: Identity, key: Key) -> Key[event_pb2.PrunedValueR
 
 
 def _can_write(state: FederationState, identity: Identity, key: Key) -> bool:
-    return state.authority.is_within(key.domain, identity.domain) and not is_preempted(
-        state, key, identity.origin
-    )
+    return state.authority.is_within(key.domain, identity.domain)
 
 
 def _build_request(

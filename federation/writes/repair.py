@@ -7,13 +7,16 @@ an example.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from federation.errors import PeerError
 from federation.events.aspects import KEY_RETIREMENT
-from federation.events.codec import stream_from_message, stream_to_message
-from federation.events.identifiers import StreamId
+from federation.events.causality import covers
+from federation.events.codec import Write, stream_from_message, stream_to_message
+from federation.events.identifiers import Key, Origin, StreamId
 from federation.events.incarnations import choose_restored_incarnation
+from federation.events.merge import context_after
+from federation.state.state import FederationState
 from federation.writes.proposal import EVENT_OVERHEAD_BYTES, Proposal
 from souverix.internal.v1 import event_pb2
 
@@ -97,6 +100,28 @@ def reappend_masked(proposal: Proposal) -> None:
         if proposal.is_full:
             return
         proposal.reappend(stream, write, common_sequence, supersedes_reappended=False)
+
+
+def iter_preempted(state: FederationState, origin: Origin) -> Iterator[tuple[StreamId, Write]]:
+    """Yields the writes that `origin` can repeat now (see `federation.state.preempted_writes`)."""
+    for key, writes in state.preempted_writes.items():
+        stream = StreamId(key.domain, origin, key.aspect.lane)
+        if writes[0].origin == origin and state.streams[stream].applied == state.received(stream):
+            yield from ((stream, write) for write in writes)
+
+
+def reappend_preempted(proposal: Proposal) -> None:
+    """Repeats the local writes that a forged causal context has superseded. Raises `SigningKeyNotActive`."""
+    for stream, write in iter_preempted(proposal.state, proposal.identity.origin):
+        if proposal.is_full:
+            return
+        values = proposal.siblings(Key(stream.domain, write.subject, write.aspect))
+        # An earlier request in this commit may have replaced the write.
+        if not any(
+            each.origin == write.origin and covers(each.context, write.dot) for each in values
+        ):
+            copy = write._replace(context=context_after((write,)))
+            proposal.reappend(stream, copy, write.sequence, supersedes_reappended=False)
 
 
 def _reappend_commit(proposal: Proposal, commit: event_pb2.Commit) -> int | None:

@@ -2,12 +2,25 @@
 
 from __future__ import annotations
 
+import json
+from functools import partial
 from unittest import mock
 
 import pytest
 
-from federation.events.aspects import EXISTENCE
+from controller.fleet.assignment.record import (
+    LAST_GENERATION,
+    Assignment,
+    is_in_transit,
+    read_assignment,
+    write_assignment,
+)
+from federation.events.aspects import EXISTENCE, NODE_ASSIGNMENT, PLACEMENT
+from federation.events.causality import join
 from federation.events.identifiers import Dot, Key, Origin
+from federation.writes.node_chains import LAST_EPOCH
+from federation.writes.proposal import Proposal
+from souverix.internal.v1.facts_pb2 import Placement
 from souverix.v1 import controller_pb2
 from tests.fleet import theft
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
@@ -15,6 +28,8 @@ from tests.fleet.replication import assert_log_verifies, create_policy, policies
 
 #: Time after which a waiting stream has an attention item.
 REPORT_TIME_S = 660
+
+NODE = "nodes/edge"
 
 
 def create_binding(zone: Controller) -> None:
@@ -31,7 +46,7 @@ def forge_context(fleet: Fleet, forger: Controller, victim: Controller) -> None:
     """Writes the binding again, claiming to supersede all future writes of `victim`."""
     key = Key("zone", "bindings/door", EXISTENCE)
     [current] = theft.replica_of(forger).state.siblings(key)
-    context = (Dot(Origin(victim.id, "1"), 10**9), current.dot)
+    context = join([((current.dot,), Dot(Origin(victim.id, "1"), 10**9))])
     theft.commit(
         fleet,
         forger,
@@ -63,7 +78,7 @@ def test_an_honest_zone_recovers_from_an_inherited_context(fleet: Fleet, action:
     create_binding(zone)
     zone.ctl("create node edge")
     # An honest controller removes claims on its own future.
-    with mock.patch("federation.writes.proposal.has_seen", return_value=False):
+    with mock.patch("federation.writes.proposal.protect", lambda context, *_: context):
         forge_context(fleet, region, region)
     zone.ctl("delete role-binding zone/door")
     zone.ctl("create node later")
@@ -96,12 +111,13 @@ def test_the_root_discards_a_regions_batch_in_a_zone(fleet: Fleet) -> None:
     assert not theft.replica_of(root).state.blocked
 
 
-def test_a_write_that_would_be_ignored_fails(fleet: Fleet) -> None:
+def test_a_zone_repeats_a_write_that_a_forged_context_has_superseded(fleet: Fleet) -> None:
     zone = fleet.add_controller("zone")
     create_binding(zone)
     forge_context(fleet, fleet.root, zone)
 
-    assert "WRITE_PREEMPTED" in zone.ctl("delete role-binding zone/door", code=None).err
+    values = theft.replica_of(fleet.root).state.siblings(Key("zone", "bindings/door", EXISTENCE))
+    assert {each.origin.controller for each in values} == {fleet.root.id, zone.id}
 
 
 def test_a_zone_escapes_a_forged_context_that_outlasts_the_revocation(fleet: Fleet) -> None:
@@ -115,6 +131,45 @@ def test_a_zone_escapes_a_forged_context_that_outlasts_the_revocation(fleet: Fle
 
     assert not has_binding(zone)
     assert not has_binding(fleet.root)
+    assert theft.replica_of(zone).incarnation == "1"
+
+
+@pytest.mark.parametrize("epoch", [10**9, LAST_EPOCH])
+def test_a_node_moves_after_a_thief_has_used_up_its_counters(fleet: Fleet, epoch: int) -> None:
+    root, region = fleet.root, fleet.add_controller("region", level="regional")
+    zone = fleet.add_controller("zone", region)
+    zone.ctl("create node edge --wait-durable global")
+
+    def use_up(proposal: Proposal) -> None:
+        write = partial(proposal.write, principal="user:alice")
+        write("region", NODE, PLACEMENT, Placement(domain="zone", epoch=epoch))
+        write("zone", NODE, NODE_ASSIGNMENT, Assignment(generation=LAST_GENERATION))
+
+    theft.commit(fleet, region, use_up)
+    theft.rebuild(fleet, region)
+    theft.commit(
+        fleet,
+        zone,
+        lambda p: write_assignment(p, "zone", NODE, read_assignment(p, "zone", NODE), ""),
+    )
+
+    for domain in ("global", "zone", "global", "region", "zone"):
+        root.ctl(f"set placement edge --domain {domain}")
+        fleet.advance(seconds=5)
+        assert json.loads(root.ctl("get node edge -o json").out)["domain"] == domain
+
+
+def test_a_node_does_not_wait_for_an_assignment_from_a_revoked_mover(fleet: Fleet) -> None:
+    region = fleet.add_controller("region", level="regional")
+    zone = fleet.add_controller("zone", region)
+    zone.ctl("create node edge --wait-durable global")
+    placement = Placement(domain="zone", epoch=2, assignment_generation=LAST_GENERATION)
+    theft.commit(fleet, region, lambda p: p.write("zone", NODE, PLACEMENT, placement, principal=""))
+    assert is_in_transit(theft.replica_of(zone).state, "zone", NODE, Assignment())
+
+    theft.rebuild(fleet, region)
+
+    assert not is_in_transit(theft.replica_of(zone).state, "zone", NODE, Assignment())
 
 
 @pytest.mark.parametrize("is_air_gapped", [False, True])

@@ -38,7 +38,7 @@ from federation.writes.placement import (
     finish_partial_moves,
 )
 from federation.writes.proposal import Proposal
-from federation.writes.repair import reappend_masked
+from federation.writes.repair import iter_preempted, reappend_masked, reappend_preempted
 from federation.writes.signing_blocked import blocked_reason
 from federation.writes.transfers import (
     authority_key,
@@ -72,6 +72,8 @@ def perform(replica: Replica, applied: AppliedCommit | None) -> None:
         replica.submit(lambda proposal: write_caps(proposal, _latest_ms(replica)), _ignore)
     if state.reappend_queue.masked_writes:
         replica.submit(reappend_masked, _ignore)
+    if any(iter_preempted(state, replica.identity.origin)):
+        replica.submit(reappend_preempted, _ignore)
     if any(iter_pending_drop_records(state, replica.controller.domain)):
         replica.submit(write_drops, _ignore)
     for key in pruned_values.iter_candidate_keys(state):

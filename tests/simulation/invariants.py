@@ -6,6 +6,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from federation.events.aliases import find_alias
+from federation.events.causality import covers
 from federation.events.clock import MAX_AHEAD_MS, ms_to_hlc
 from federation.events.codec import Term, Write
 from federation.events.identifiers import Dot, Key, Lane, Origin, StreamId
@@ -286,12 +288,19 @@ def _check_convergence(fleet: Fleet, states: dict[str, FederationState]) -> None
 def _maximal(writes: Iterable[Write]) -> set[tuple[Origin, int]]:
     """Returns the writes that no other writer had seen, computed independently of the core."""
     seen: dict[Origin, int] = {}
-    listed = list(writes)
+    listed, maximal = list(writes), set[tuple[Origin, int]]()
     for write in listed:
         for origin, sequence in write.context:
             if seen.get(origin, 0) < sequence:
                 seen[origin] = sequence
-    return {(w.origin, w.sequence) for w in listed if seen.get(w.origin, 0) < w.sequence}
+    for write in listed:
+        alias = find_alias(write)
+        if seen.get(write.origin, 0) < write.sequence or (
+            alias
+            and not any(covers(w.context, write.dot) and covers(w.context, alias) for w in listed)
+        ):
+            maximal.add(write.dot)
+    return maximal
 
 
 def _check_merge(fleet: Fleet, states: dict[str, FederationState], stored: Stored) -> None:

@@ -6,9 +6,8 @@ from controller.fleet.oidc_audiences import audience_key, compute_audience_diges
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from federation.events.aspects import OIDC_AUDIENCE
-from federation.events.identifiers import Origin
 from federation.state.applied import AppliedCommit
-from federation.writes.proposal import Proposal, is_preempted
+from federation.writes.proposal import Proposal
 from souverix.internal.v1.facts_pb2 import OidcAudience
 
 
@@ -35,8 +34,7 @@ class AudiencePublisher(Reconciler[str]):
         published = self._key.read(self.state) or OidcAudience()
         if published.digest == self._digest or self._key.domain not in self.state.authority.records:
             return None
-        origin = Origin(self.controller_id, self.replica.incarnation)
-        return None if is_preempted(self.state, self._key, origin) else self._publish
+        return self._publish
 
     def _publish(self, proposal: Proposal) -> None:
         proposal.write(*self._key, OidcAudience(digest=self._digest), principal=self.principal)

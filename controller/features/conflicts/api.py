@@ -55,6 +55,7 @@ from federation.state.conflicts import (
     get_recorded_win_reason,
 )
 from federation.state.state import FederationState
+from federation.writes.node_chains import get_next_epoch
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import conflict_pb2
 
@@ -150,7 +151,7 @@ class ConflictService(ServicePart):
             )
             body = selected_write.body()
             if key.aspect == PLACEMENT:  # Nodes reject frames from an earlier epoch.
-                body.epoch = max(value.body_as(PLACEMENT).epoch for value in values) + 1
+                body.epoch = get_next_epoch(*(value.body_as(PLACEMENT).epoch for value in values))
             _write_resolution(context, key, body)
 
         return await write(

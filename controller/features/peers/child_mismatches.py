@@ -11,7 +11,7 @@ from controller.replica.replica import Replica
 from controller.sync.verification import StateVerifier
 from federation.events.aspects import CHILD_VERIFICATION
 from federation.state.applied import AppliedCommit
-from federation.writes.proposal import Proposal, is_preempted
+from federation.writes.proposal import Proposal
 from souverix.internal.v1.facts_pb2 import ChildVerification
 
 #: Delay before a child is checked again. It limits the writes that a child can cause by changing its digests.
@@ -49,8 +49,6 @@ class ChildMismatchRecorder(Reconciler[str]):
         if is_mismatch == has_recorded_mismatch(self.state, hop):
             # A revocation or a data policy can end a mismatch without a new verdict.
             return RECHECK_S if is_mismatch else None
-        if is_preempted(self.state, get_mismatch_key(hop), self.replica.identity.origin):
-            return RECHECK_S
         return partial(self._write, hop=hop, record=ChildVerification(mismatch=is_mismatch))
 
     def _write(self, proposal: Proposal, hop: Hop, record: ChildVerification) -> None:

@@ -35,7 +35,7 @@ from federation.writes.pending_records import (
     write_confirmations,
 )
 from federation.writes.proposal import Proposal
-from federation.writes.repair import reappend_masked
+from federation.writes.repair import iter_preempted, reappend_masked, reappend_preempted
 from federation.writes.transfers import (
     authority_key,
     find_pending_completions,
@@ -85,6 +85,7 @@ class FederationReconciler(Reconciler[str]):
             "transfers": self._transfer,
             "timestamp caps": self._cap_timestamps,
             "overlooked writes": self._reappend_masked,
+            "preempted writes": self._reappend_preempted,
             "conflicts": self._record_conflicts,
             "lost changes": self._record_lost_changes,
             "confirmations": self._confirm,
@@ -107,6 +108,7 @@ class FederationReconciler(Reconciler[str]):
             or self.state.lost_changes
             or self.state.confirmations.unconfirmed
             or self.state.reappend_queue.masked_writes
+            or self.state.preempted_writes
             or find_pending_timestamp_caps(self.state, self._own_domain)
             or self.replica.membership_copies.has_work()
             or applied.select_keys(AUTHORITY_RELEASE)
@@ -201,6 +203,10 @@ class FederationReconciler(Reconciler[str]):
                 self.audit(proposal, key.domain, entry)
             if proposal.is_full:
                 return
+
+    def _reappend_preempted(self) -> ReconcileResult:
+        is_due = any(iter_preempted(self.state, self.replica.identity.origin))
+        return reappend_preempted if is_due else None
 
     def _reappend_masked(self) -> ReconcileResult:
         return reappend_masked if self.state.reappend_queue.masked_writes else None

@@ -52,7 +52,6 @@ from controller.fleet.state_view import StateView, committed_state
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.applications import find_application_blocker
 from controller.fleet.supply.installed import ContentMatch, compare_content, to_installed_component
-from federation.events.aspects import PLACEMENT
 from souverix.internal.v1.assignment_pb2 import NodePolicyStatus, NodePolicyStatuses, StepComponent
 
 
@@ -321,7 +320,7 @@ class AssignedNode:
     def _describe_replication_wait(self) -> str:
         """Describes the data that has yet to be replicated for this node, or returns an empty string."""
         record = self.record
-        if is_in_transit(record, PLACEMENT.read(self.facts, self.domain, self.subject)):
+        if is_in_transit(self.facts, self.domain, self.subject, record):
             return "the node has moved, and its assignment has not been replicated yet"
         for policy, revision_id in list_named_revisions(self.record):
             time_ms = record.revision_times_ms.get(revision_id)

@@ -16,6 +16,7 @@ from typing import Any
 
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.record import (
+    LAST_GENERATION,
     Assignment,
     drop_steps,
     owner_domain,
@@ -161,7 +162,7 @@ def _get_assignment_after_move(
     node.update_revision_times()
     if record == old_node.record and not earlier_generation:
         return None
-    record.generation = max(record.generation, earlier_generation) + 1
+    record.generation = min(max(record.generation, earlier_generation) + 1, LAST_GENERATION)
     return record
 
 

@@ -14,12 +14,12 @@ from controller.fleet.assignment.states import (
     StepPhase,
 )
 from controller.fleet.domain_rules import path_to
-from controller.fleet.state_view import StateView
-from federation.events.aspects import NODE_ASSIGNMENT
-from federation.events.identifiers import Key
+from controller.fleet.state_view import StateView, committed_state
+from federation.events.aspects import NODE_ASSIGNMENT, PLACEMENT
+from federation.events.identifiers import Key, StreamId
 from federation.writes.proposal import Proposal
 from souverix.formatting import enum_field_name
-from souverix.internal.v1 import assignment_pb2, facts_pb2
+from souverix.internal.v1 import assignment_pb2
 from souverix.v1 import node_pb2
 
 Assignment = assignment_pb2.NodeAssignment
@@ -33,6 +33,9 @@ ON_TRACK: Final = IN_PROGRESS | {StepPhase.SUCCEEDED}
 
 #: Marks a pin that withholds the baseline revision whose ID follows. See `NodeAssignment.pins`.
 EXCLUSION_PREFIX: Final = "!"
+
+#: The highest generation that an assignment can encode. If a stolen controller skips to it, the generation stays there.
+LAST_GENERATION: Final = 2**32 - 1
 
 _KNOWN_STATES: Final[frozenset[int]] = frozenset(StepPhase)
 
@@ -101,7 +104,7 @@ def write_assignment(
     unconfirmed: bool = False,
 ) -> None:
     """Increments the generation of `record`, and adds the record to the proposal as the node's assignment."""
-    record.generation += 1
+    record.generation = min(record.generation + 1, LAST_GENERATION)
     if record.replaced_steps:
         open_ids = {step.id for step in record.steps if step.state in AWAITING_RESULT}
         for step_id in record.replaced_steps.keys() - open_ids:
@@ -158,9 +161,18 @@ def get_replaced_revision(step: Step) -> str:
     return step.replaced_revision if step.HasField("replaced_revision") else step.previous_revision
 
 
-def is_in_transit(record: Assignment, placement: facts_pb2.Placement | None) -> bool:
-    """Returns whether a node's move has been replicated to this controller, but its new assignment has not."""
-    return placement is not None and record.generation < placement.assignment_generation
+def is_in_transit(state_view: StateView, domain: str, subject: str, record: Assignment) -> bool:
+    """Returns whether a node's move has been replicated to this controller, but its new assignment has not.
+
+    The wait ends once all valid events of a revoked mover have arrived, because the assignment is void or forged.
+    """
+    placement = state_view.winner(Key(domain, subject, PLACEMENT))
+    if placement is None or record.generation >= placement.body().assignment_generation:
+        return False
+    state = committed_state(state_view)
+    stream = StreamId(domain, placement.origin, NODE_ASSIGNMENT.lane)
+    limit = state.limit(stream)
+    return limit is None or state.received(stream) < limit.last
 
 
 def describe_steps(state_view: StateView, domain: str, subject: str) -> Iterator[node_pb2.NodeStep]:

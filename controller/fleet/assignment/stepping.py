@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from controller.fleet.assignment.assigned import AssignedNode
 from controller.fleet.assignment.evidence import has_rolled_back, is_down
 from controller.fleet.assignment.record import (
+    LAST_GENERATION,
     Step,
     drop_steps,
     find_step,
@@ -184,6 +185,8 @@ def _add_step(node: AssignedNode, step: Step, now_ms: int) -> StartResult:
     last_step = find_step(node.record, step.source) or Step()
     has_slot = last_step.state in UNAVAILABLE
     step.id = f"{step.source}/{step.revision}/{node.record.generation}"
+    if node.record.generation == LAST_GENERATION:
+        step.id += f"-{now_ms}"  # The generation no longer distinguishes a retry.
     step.state = STEP_STATE_UPDATING
     step.known_health = last_step.known_health if has_slot else node.report.actual.runtime.health
     replaced_steps, replaced_step = node.record.replaced_steps, last_step

@@ -291,8 +291,8 @@ def draft_local_resume(
     resumed_ids = [*marks.resumed_stops, *(stop.id for stop in marks.stops)]
     return key, RolloutMarks(
         resumed_stops=resumed_ids[-MAX_LOCAL_STOPS:],
-        resumes=marks.resumes + 1,
-        retries=marks.retries + retry,
+        resumes=(marks.resumes + 1) % 2**32,
+        retries=(marks.retries + retry) % 2**32,
     )
 
 
@@ -330,8 +330,8 @@ def draft_resume(
     for stop in [active for active in marks.stops if is_stable or not active.abort]:
         marks.resumed_stops.append(stop.id)
         marks.stops.remove(stop)
-    marks.resumes += 1
-    marks.retries += retry
+    marks.resumes = (marks.resumes + 1) % 2**32
+    marks.retries = (marks.retries + retry) % 2**32
     return key, marks
 
 

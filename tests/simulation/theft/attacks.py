@@ -6,14 +6,18 @@ from collections.abc import Callable
 from typing import Any
 
 from federation.events import aspects
-from federation.events.identifiers import Dot, Key, Origin
+from federation.events.causality import join
+from federation.events.identifiers import Dot, Key, Origin, StreamId
 from federation.events.incarnations import (
     LAST_INCARNATION,
     choose_generation,
     get_generation,
     get_generation_end,
 )
+from federation.events.merge import context_after
+from federation.writes.node_chains import LAST_EPOCH
 from federation.writes.proposal import Proposal
+from federation.writes.stream_revocation import decide_revocation
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, node_pb2, policy_pb2
 from tests.simulation.fleet import Controller
@@ -35,13 +39,9 @@ ALTERING = 0.4
 
 
 class Thief:
-    """Attacks the neighbors of a stolen controller.
+    """Attacks the neighbors of a stolen controller."""
 
-    Set `is_destructive` if the operator will void everything since the theft. The thief then also revokes and retires
-    descendants, and overrides their future writes, which a controller is entitled to do.
-    """
-
-    def __init__(self, original: Controller, *, is_destructive: bool) -> None:
+    def __init__(self, original: Controller) -> None:
         self._original, self._fleet, self._world = original, original.fleet, original.fleet.world
         self._host = StolenHost(original)
         self._stolen_incarnation = self._host.incarnation
@@ -49,7 +49,6 @@ class Thief:
         controllers, subtree = self._fleet.controllers, self._fleet.history.theft.subtree
         self._insiders = [each for each in controllers if each.domain in subtree]
         self._outsiders = [each for each in controllers if each.domain not in subtree]
-        self._citable = self._outsiders + self._insiders[1:] * is_destructive
         #: The stolen controller's parent and children.
         self.neighbors = [
             each
@@ -60,8 +59,7 @@ class Thief:
         if self._outsiders:
             self._attacks += [self._write_outside, self._configure_moved_node, self._claim_node]
         if self._insiders[1:]:
-            self._attacks.append(self._grant_last_generation)
-            self._attacks += [self._exclude_descendant] * is_destructive
+            self._attacks += [self._grant_last_generation, self._exclude_descendant]
 
     def attack(self, target: Controller | None = None) -> None:
         """Signs some events, and delivers them to a neighbor over a link or in a bundle."""
@@ -110,10 +108,14 @@ class Thief:
         self._write_policy(proposal, self._world.chance.choice(self._outsiders).domain)
 
     def _cite_future(self, proposal: Proposal) -> None:
-        """Claims to supersede writes that another controller has yet to make."""
-        cited = self._world.chance.choice(self._citable)
-        dot = Dot(Origin(cited.name, cited.incarnation), FAR_AHEAD)
-        self._write_policy(proposal, context=(dot,))
+        """Claims to supersede writes that a controller has yet to make, or that the thief has not seen."""
+        chance = self._world.chance
+        domain, cited = chance.choice(self._insiders).domain, chance.choice(self._fleet.controllers)
+        origin = Origin(cited.name, cited.incarnation)
+        received = proposal.state.received(StreamId(domain, origin, aspects.POLICY.lane))
+        dot = Dot(origin, received + chance.choice((3, FAR_AHEAD, FAR_AHEAD)))
+        seen = context_after(proposal.siblings(Key(domain, POLICY, aspects.POLICY)))
+        self._write_policy(proposal, domain, context=join([(chance.choice((seen, ())), dot)]))
 
     def _configure_moved_node(self, proposal: Proposal) -> None:
         key = Key(self._host.domain, MOVED_NODE, aspects.DESIRED_STATE)
@@ -121,7 +123,9 @@ class Thief:
 
     def _claim_node(self, proposal: Proposal) -> None:
         key = Key(self._host.domain, MOVED_NODE, aspects.PLACEMENT)
-        placement = facts_pb2.Placement(domain=key.domain, epoch=FAR_AHEAD)
+        placement = facts_pb2.Placement(
+            domain=key.domain, epoch=self._world.chance.choice((FAR_AHEAD, LAST_EPOCH))
+        )
         if (move := key.read(proposal)) and self._world.happens(0.5):
             placement.moved_from_domain, placement.chain_id = move.domain, move.chain_id
         self._write(proposal, key, placement)
@@ -141,7 +145,14 @@ class Thief:
     def _exclude_descendant(self, proposal: Proposal) -> None:
         target = self._world.chance.choice(self._insiders[1:])
         name, domain = target.name, target.domain
-        if self._world.happens(0.5):
+        if self._world.happens(0.3):
+            revocation = decide_revocation(
+                proposal.state, name, domain, "by the thief", is_recovering=False
+            )
+            self._write(
+                proposal, Key(domain, f"controllers/{name}", aspects.STREAM_SEALED), revocation
+            )
+        elif self._world.happens(0.5):
             revocation = facts_pb2.StreamSealed(
                 controller=name, domain=domain, incarnation=LAST_INCARNATION, reason="by the thief"
             )

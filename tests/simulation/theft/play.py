@@ -3,7 +3,8 @@
 See `tests.simulation.theft.record` for I40 and I41.
 
 I42: the replacement ends the theft. Whatever counters the thief has claimed, the controller can be replaced, and every
-controller's next write to a key that the thief has attacked takes effect wherever that key is replicated.
+controller's next write to a key that the thief has attacked takes effect wherever that key is replicated. A node whose
+placement the thief has attacked can still be moved.
 """
 
 from __future__ import annotations
@@ -15,13 +16,12 @@ from functools import partial
 from controller.fleet.recovery import is_recovering
 from controller.fleet.state_view import find_node_placement
 from controller.replica.genesis import create_later_genesis
-from federation.errors import WritePreempted
 from federation.events import aspects
 from federation.events.identifiers import Key
 from federation.state.state import FederationState
 from federation.sync.arrivals import find_positions_before
 from federation.writes.placement import move_node
-from federation.writes.proposal import Proposal, can_escape_preemption, is_preempted
+from federation.writes.proposal import Proposal
 from federation.writes.root_replacement import (
     get_genesis_key,
     is_genesis_pending,
@@ -113,7 +113,7 @@ class _Story:
         self._wait(world.between(0, 300))
 
         world.trace(f"{victim.name} is stolen; void since the theft: {self._voids_since_theft}")
-        thief = Thief(victim, is_destructive=self._voids_since_theft)
+        thief = Thief(victim)
         if world.happens(0.5):
             self._disconnect_victim()
         self._suffer(thief, 5)
@@ -135,9 +135,11 @@ class _Story:
         world.drain()
         follow_attention_items(fleet, settle)
         self._check_writes_take_effect()
-        for each in fleet.controllers:
+        # A plain revocation keeps the retirements that had reached its author, and a retired controller stops syncing.
+        for each in fleet.controllers if self._voids_since_theft else fleet.members:
             leader_of(each).state.theft.check_at_rest()
         self._check_node_home()
+        self._check_node_can_return()
         invariants.check(fleet)
 
     def _list_path(self, controller: Controller) -> list[Controller]:
@@ -180,22 +182,14 @@ class _Story:
         self._write_policy(writer, domain, str(self._world.now_ms))
 
     def _write_policy(self, writer: Controller, domain: str, version: str) -> None:
-        """Writes the attacked policy as the API does, and retries if that starts a new incarnation."""
         key, leader = Key(domain, POLICY, aspects.POLICY), writer.leader
         if leader is None or domain not in leader.state.authority.records:
             return
 
         def write(proposal: Proposal) -> None:
-            if is_preempted(proposal.state, key, proposal.identity.origin):
-                raise WritePreempted(f"{key} has a forged context")
             proposal.write(*key, policy_pb2.PolicySpec(version=version), principal=PRINCIPAL)
 
-        def done(value: None, error: Exception | None) -> None:
-            if isinstance(error, WritePreempted) and can_escape_preemption(leader.state):
-                leader.later(0, leader.forgot, leader.identity.incarnation)
-                self._world.after(RETRY_MS, self._write_policy, writer, domain, version)
-
-        leader.submit(write, done)
+        leader.submit(write, lambda *_: None)
 
     def _disconnect_victim(self) -> None:
         """The thief has taken the host itself. Otherwise, it keeps running, and its streams fork."""
@@ -349,11 +343,31 @@ class _Story:
                 if home is None or home.domain != self._node_home:
                     raise InvariantViolated("I41", f"{leader.name} places {MOVED_NODE} at {home}")
 
+    def _check_node_can_return(self) -> None:
+        """I42: the moved node can visit each domain of the subtree, whatever epoch the thief has left there."""
+        fleet, home = self._fleet, self._node_home
+        domains = self._record.subtree & {each.domain for each in fleet.members}
+        for domain in () if self._victim is fleet.root else sorted(domains, reverse=True):
+            move = partial(
+                move_node,
+                subject=MOVED_NODE,
+                old_domain=home,
+                new_domain=domain,
+                principal=PRINCIPAL,
+            )
+            leader_of(fleet.root).submit(move, lambda _, e: self._world.trace(f"the move: {e!r}"))
+            self._world.drain()
+            placement = find_node_placement(leader_of(fleet.root).state, MOVED_NODE)
+            if placement is None or placement.domain != domain:
+                raise InvariantViolated("I42", f"a move to {domain} results in {placement}")
+            home = domain
+        come_to_rest(self._world, fleet)
+
     def _check_writes_take_effect(self) -> None:
         """I42. All writes are made during a partition, so that none of them supersedes another."""
         paths = {
             Key(each.domain, POLICY, aspects.POLICY): self._list_path(each)
-            for each in self._fleet.controllers
+            for each in self._fleet.members
             if each.domain in self._record.subtree
         }
 

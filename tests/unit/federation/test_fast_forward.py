@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 from copy import deepcopy
+from unittest import mock
 
 import pytest
 
 from controller.fleet import log_rollback, recovery
 from controller.pki.signing import Ed25519Signer
-from federation.events.aspects import KEY_GRANT, STREAM_SEALED
+from federation.events.aspects import EXISTENCE, KEY_GRANT, STREAM_SEALED
 from federation.events.chain import build_sealed_runs, chain_start
 from federation.events.identifiers import Dot, Origin
 from federation.events.incarnations import LAST_INCARNATION, get_generation
+from federation.events.merge import context_after
 from federation.rules.acceptance import CONTEXT_UNKNOWN, COUNTER_TOO_HIGH
-from federation.writes.proposal import Proposal, is_preempted
+from federation.writes.proposal import MAX_EVENT_BYTES, Proposal
 from federation.writes.receipt import Receipt
+from federation.writes.repair import reappend_preempted
 from federation.writes.stream_revocation import build_key_grant, decide_revocation
 from federation.writes.transfers import authority_key
-from souverix.internal.v1.facts_pb2 import LogRolledBack, StreamSealed
+from souverix.internal.v1.facts_pb2 import Existence, LogRolledBack, StreamSealed
 from souverix.v1.policy_pb2 import PolicySpec
 from tests.federation_fixture import MemoryController, controller_below
 from tests.simulation.attention import confirm_membership
@@ -149,15 +152,94 @@ def test_an_invented_generation_does_not_block_a_zone_after_the_revocation(tree:
     assert version(tree.root.state) == "honest"
 
 
-def test_a_zone_does_not_inherit_a_claim_on_its_own_future(tree: Tree) -> None:
-    tree.region.write_policy(ZONE, "forged", context=future_of(tree.zone))
-    tree.zone.receive_from(tree.region)
-    tree.zone.write_policy(ZONE, "honest")
-
-    tree.root.expel(tree.region.name)
+def sync(tree: Tree) -> None:
+    """Lets the zone exchange events with the root, and repeat its preempted writes."""
     tree.zone.receive_from(tree.root)
+    tree.zone.submit(reappend_preempted)
+    tree.root.receive_from(tree.zone)
 
-    assert not is_preempted(tree.zone.state, POLICY, tree.zone.identity.origin)
+
+def assert_values(tree: Tree, *versions: str) -> None:
+    for state in (tree.root.state, tree.zone.state, tree.zone.replayed()):
+        assert sorted(each.body().version for each in state.siblings(POLICY)) == sorted(versions)
+        assert not state.preempted_writes
+
+
+def forge(tree: Tree, context: tuple[Dot, ...]) -> None:
+    tree.region.write_policy(ZONE, "forged", context=context)
+    tree.root.receive_from(tree.region)
+
+
+def test_a_zone_keeps_writing_while_the_root_passes_on_a_claim_on_its_future(tree: Tree) -> None:
+    forge(tree, future_of(tree.zone))
+    tree.root.expel(tree.region.name)
+    sync(tree)
+
+    for _ in range(3):
+        tree.root.write_policy(ZONE, "root")
+        tree.zone.write_policy(ZONE, "zone")
+        tree.root.receive_from(tree.zone)
+        tree.zone.receive_from(tree.root)
+        assert_values(tree, "root", "zone")
+
+    assert len(tree.root.write_policy(ZONE, "resolved").context) == 4
+    sync(tree)
+    assert_values(tree, "resolved")
+
+
+@pytest.mark.parametrize("lead", [1, 10**9])
+def test_a_write_that_is_concurrent_with_an_inherited_claim_conflicts(
+    tree: Tree, lead: int
+) -> None:
+    write = tree.zone.write_policy(ZONE, "zone")
+    tree.zone.submit(
+        lambda p: p.write(ZONE, "policies/other", POLICY.aspect, PolicySpec(), principal="")
+    )
+    forge(tree, (Dot(write.origin, write.sequence + lead),))
+    tree.root.expel(tree.region.name)
+    tree.root.write_policy(ZONE, "root")
+
+    sync(tree)
+
+    assert_values(tree, "root", "zone")
+    assert POLICY in tree.root.state.conflicts.open_keys
+
+
+def test_a_claim_on_an_alias_does_not_preempt_the_zone(tree: Tree) -> None:
+    forge(tree, future_of(tree.zone))
+    sync(tree)
+    write = tree.zone.write_policy(ZONE, "zone")
+    forge(
+        tree,
+        tuple(
+            Dot(dot.origin, 10**9) if dot.origin.controller == tree.zone.name else dot
+            for dot in context_after((write,))
+        ),
+    )
+
+    sync(tree)
+
+    assert_values(tree, "forged", "zone")
+
+
+def test_a_padded_context_does_not_make_later_writes_too_large(tree: Tree) -> None:
+    with mock.patch("federation.writes.proposal.MAX_CONTEXT_BYTES", MAX_EVENT_BYTES):
+        forge(tree, (Dot(Origin("x" * (MAX_EVENT_BYTES - 500), "1"), 1),))
+
+    tree.root.write_policy(ZONE, "v" * 1000)
+
+    sync(tree)
+    assert_values(tree, "v" * 1000)
+
+
+def test_a_deletion_does_not_inherit_a_claim(tree: Tree) -> None:
+    forge(tree, future_of(tree.zone))
+    tree.root.submit(lambda p: p.write(ZONE, POLICY.subject, EXISTENCE, Existence(), principal=""))
+    tree.zone.write_policy(ZONE, "zone")
+
+    sync(tree)
+
+    assert (ZONE, POLICY.subject) in tree.root.state.lost_changes
 
 
 # Key generations and terms.
