@@ -11,6 +11,9 @@ Three kinds of citations never wait:
   would end an invented one, so an honest writer that inherits the citation would wait forever.
 - A citation of the writer itself or of the domain's own controller. A parent's stream could otherwise wait for a
   child's void events, ahead of the revocation that voids them.
+
+Nothing waits either once another writer in the domain has been revoked. Honest writers may have inherited its claim,
+and must not stay blocked. Wherever events do not wait, `federation.events.aliases` protects the cited writer.
 """
 
 from __future__ import annotations
@@ -51,10 +54,19 @@ class CitationChecker:
                 cited = self.streams.get(StreamId(domain, origin, lane))
                 if dot.sequence <= (cited.received if cited else 0) or write.aspect.grow_only:
                     continue
-                if not self._has_ended(origin):
+                if not (self._has_ended(origin) or self._may_have_inherited(stream)):
                     yield write.sequence
                     break
                 ended.add(origin)
+
+    def _may_have_inherited(self, stream: StreamId) -> bool:
+        """Returns whether another writer in the stream's domain, or its writer's predecessor, has been revoked."""
+        writer, incarnation = stream.origin
+        return any(
+            self.restrictions.revoked_incarnation(controller)
+            for controller in self.authority.controllers_on_path(stream.domain)
+            if controller != writer or get_generation(incarnation) != FIRST_INCARNATION
+        )
 
     def _has_ended(self, origin: Origin) -> bool:
         """Returns whether an incarnation is ungranted, revoked or succeeded. Unapplied events could be forged."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from functools import partial
 from unittest import mock
 
@@ -15,13 +14,14 @@ from controller.fleet.assignment.record import (
     read_assignment,
     write_assignment,
 )
-from federation.events.aspects import EXISTENCE, NODE_ASSIGNMENT, PLACEMENT
+from federation.events.aspects import EXISTENCE, NODE_ASSIGNMENT, PLACEMENT, STREAM_SEALED
 from federation.events.causality import join
 from federation.events.identifiers import Dot, Key, Origin
 from federation.writes.node_chains import LAST_EPOCH
 from federation.writes.proposal import Proposal
+from federation.writes.stream_revocation import decide_revocation
 from souverix.internal.v1.facts_pb2 import Placement
-from souverix.v1 import controller_pb2
+from souverix.v1 import controller_pb2, node_pb2
 from tests.fleet import theft
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.replication import assert_log_verifies, create_policy, policies
@@ -156,7 +156,7 @@ def test_a_node_moves_after_a_thief_has_used_up_its_counters(fleet: Fleet, epoch
     for domain in ("global", "zone", "global", "region", "zone"):
         root.ctl(f"set placement edge --domain {domain}")
         fleet.advance(seconds=5)
-        assert json.loads(root.ctl("get node edge -o json").out)["domain"] == domain
+        assert root.api.GetNode(node_pb2.GetNodeRequest(name=NODE)).domain == domain
 
 
 def test_a_node_does_not_wait_for_an_assignment_from_a_revoked_mover(fleet: Fleet) -> None:
@@ -242,3 +242,30 @@ def test_a_region_cannot_alter_the_roots_artifact(fleet: Fleet) -> None:
 
     assert_log_verifies(zone)
     assert genuine in zone.ctl("get artifact global/gw -o json").out
+
+
+def test_a_key_change_ends_a_voided_revocation_at_an_air_gapped_site(fleet: Fleet) -> None:
+    root, region = fleet.root, fleet.add_controller("region", level="regional")
+    zone = fleet.add_controller("zone", region)
+    root.ctl("backup create --out", backup := fleet.directory / "root.age")
+
+    def revoke(proposal: Proposal) -> None:
+        record = decide_revocation(
+            proposal.state, region.id, "region", "by the thief", is_recovering=False
+        )
+        proposal.write("region", f"controllers/{region.id}", STREAM_SEALED, record, principal="")
+
+    # The thief keeps the region connected, so that it forwards its own revocation.
+    with mock.patch("federation.state.lockout._has_only_revoked_keys", return_value=False):
+        theft.commit(fleet, root, revoke)
+    fleet.partition(zone)
+    theft.replace_root(fleet, backup)
+    fleet.advance(seconds=2 * RECONNECT_TIME_S)
+    with pytest.raises(AssertionError, match="change-key"):
+        region.send_bundle(zone)
+
+    region.change_key()
+    region.send_bundle(zone, "--full")
+    fleet.advance(seconds=RECONNECT_TIME_S)
+
+    assert not theft.replica_of(zone).state.validity.restrictions.revoked_incarnation(region.id)

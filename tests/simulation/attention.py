@@ -10,6 +10,7 @@ from controller.features.attention.checks.controllers import (
     check_recovery_mode,
     check_revocation,
 )
+from controller.features.attention.conditions import Condition
 from controller.features.attention.probes.grants import (
     INACTIVE_KEY_REASONS,
     check_rejected_grants,
@@ -116,6 +117,16 @@ def _iter_actions(fleet: Fleet) -> Iterator[Action]:
         ):
             command = partial(grant_key, child=each)
             yield from _ask_parent(parent, each.domain, f"grants {each.name} a key", command)
+    for each in members[1:]:
+        parent = fleet.controller_of_domain[each.parent_domain]
+        if not _list_items(check_revocation, parent, parent.domain) and any(
+            "change-key" in item.message
+            for item in _list_items(check_revocation, each, parent.domain)
+        ):
+            command = partial(grant_key, child=parent)
+            yield from _ask_parent(
+                parent, parent.domain, f"changes the key of {parent.name}", command
+            )
     for each in members:
         state = leader_of(each).state
         for item in check_streams(state, each.domain, AttentionLimits(), LATER_MS):
@@ -253,8 +264,12 @@ def _rebuild(proposal: Proposal, child: Controller) -> None:
 
 def _list_next_steps(check: DomainCheck, at: Controller, domain: str) -> list[str]:
     """Returns the commands that a controller's attention items of one check suggest for a domain."""
+    return [item.next_step for item in _list_items(check, at, domain)]
+
+
+def _list_items(check: DomainCheck, at: Controller, domain: str) -> list[Condition]:
     context = CheckContext(leader_of(at).state, AttentionLimits(), at.domain, LATER_MS, lambda _: 0)
-    return [item.next_step for item in check.evaluate(context, domain).conditions]
+    return list(check.evaluate(context, domain).conditions)
 
 
 def _accept_batches(at: Controller, domain: str) -> Iterator[Action]:

@@ -44,7 +44,6 @@ from federation.rules.authority import AuthorityTable
 from federation.rules.keys import KeyRing
 from federation.rules.restrictions import StreamRestrictions
 from federation.rules.validity import ValidityChecker
-from federation.state.citations import CitationChecker
 from federation.state.conflicts import ConflictLedger
 from federation.state.run_applier import RunApplier
 from federation.state.state import FederationState
@@ -427,7 +426,7 @@ PLANTED: dict[str, PlantedBug] = {
     "pruned-runs-unverified": PlantedBug(
         "I41", verification_module, "matches_seal", _trust_pruned_runs
     ),
-    "future-events-cited": PlantedBug("I42", CitationChecker, "iter_premature", _always(iter(()))),
+    "forged-epoch-wins": PlantedBug("I42", placement_module, "_iter_epochs", _always(())),
     "never-resent": PlantedBug("I15", Outbox, "reposition", _always(None)),
     "never-judged-again": PlantedBug("I15", RunApplier, "advance", _leave_blocked),
 }

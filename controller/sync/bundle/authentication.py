@@ -9,6 +9,7 @@ from typing import BinaryIO
 from controller.config.sections import ParentSection
 from federation.events.chain import compute_key_id
 from federation.rules.key_proofs import KeyName, KeyProof
+from federation.state.lockout import VOIDED_REVOCATION_ADVICE
 from federation.state.state import FederationState
 from souverix.formats.bundle.errors import BundleErrorReason, InvalidBundle
 from souverix.formats.bundle.reader import BundleReader, UnverifiedBundle
@@ -63,10 +64,12 @@ def _find_public_key(state: FederationState, parent: ParentSection | None, key: 
 def _check_trusted(state: FederationState, proof: KeyProof, *, is_new_root_key: bool) -> None:
     """Raises `InvalidBundle` if the key chain starts at a revoked key or contains an unauthorized endorsement."""
     controller, domain, key_id = proof.anchor
+    upstream = state.authority.list_upstream_controllers(state.controller)
     if not is_new_root_key and state.keys.is_revoked(controller, domain, key_id, state.authority):
         raise InvalidBundle(
             BundleErrorReason.KEY_REVOKED,
-            f"the bundle relies on key {key_id} of {controller}, which is revoked",
+            f"the bundle relies on key {key_id} of {controller}, which is revoked"
+            + (f"; {VOIDED_REVOCATION_ADVICE}" if controller in upstream else ""),
         )
     if state.keys.is_retired(controller, domain, key_id):
         raise InvalidBundle(

@@ -152,6 +152,19 @@ def test_an_invented_generation_does_not_block_a_zone_after_the_revocation(tree:
     assert version(tree.root.state) == "honest"
 
 
+def test_a_claim_on_the_replacement_does_not_block_the_zone_that_inherits_it(tree: Tree) -> None:
+    root, region, zone = tree.root, tree.region, tree.zone
+    replace(root, region)
+    replacement = Origin(region.name, root.state.keys.get_latest_generation(region.name))
+    region.write_policy(ZONE, "forged", context=(Dot(replacement, 10**9),))
+    zone.receive_from(region)
+    zone.write_policy(ZONE, "honest")
+
+    root.receive(region.name, zone.commits[-1].runs[0])
+
+    assert version(root.state) == "honest"
+
+
 def sync(tree: Tree) -> None:
     """Lets the zone exchange events with the root, and repeat its preempted writes."""
     tree.zone.receive_from(tree.root)

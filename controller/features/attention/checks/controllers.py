@@ -41,6 +41,7 @@ from federation.events.codec import Write
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from federation.state.dropped_events import is_client_write
+from federation.state.lockout import VOIDED_REVOCATION_ADVICE
 from souverix.formatting import format_exact_duration
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import attention_pb2, authority_pb2
@@ -177,6 +178,8 @@ def check_revocation(context: CheckContext, domain: str) -> CheckResult:
     if next(state.keys.unrevoked_keys(domain, state.authority), None):
         remedy = "its replacement, which has a new key, has synced over the network or by bundle"
         next_step = "souverixctl get peers"
+    if record.controller in state.authority.list_upstream_controllers(state.controller):
+        remedy += f"; {VOIDED_REVOCATION_ADVICE}"
     condition = Condition(
         CONTROLLER_REVOKED,
         domain,
