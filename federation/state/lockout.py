@@ -14,7 +14,10 @@ from federation.state.state import FederationState
 LOCKOUT_SUFFIX = " was revoked, and has not been replaced"
 
 #: A thief can revoke a site's parent. The site then needs a newly endorsed key to trust the bundle that voids this.
-VOIDED_REVOCATION_ADVICE = "if that revocation was voided upstream, give the parent a new key with `souverixctl federation change-key`"
+VOIDED_REVOCATION_ADVICE = (
+    "if that revocation was voided upstream, give the parent a new key with "
+    "`souverixctl federation change-key`"
+)
 
 
 def lockout_message(state: FederationState, own_domain: str, domain: str) -> str:

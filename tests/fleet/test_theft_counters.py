@@ -156,7 +156,7 @@ def test_a_node_moves_after_a_thief_has_used_up_its_counters(fleet: Fleet, epoch
     for domain in ("global", "zone", "global", "region", "zone"):
         root.ctl(f"set placement edge --domain {domain}")
         fleet.advance(seconds=5)
-        assert root.api.GetNode(node_pb2.GetNodeRequest(name=NODE)).domain == domain
+        assert root.api.GetNode(node_pb2.GetNodeRequest(name=NODE)).node.domain == domain
 
 
 def test_a_node_does_not_wait_for_an_assignment_from_a_revoked_mover(fleet: Fleet) -> None:
@@ -247,7 +247,7 @@ def test_a_region_cannot_alter_the_roots_artifact(fleet: Fleet) -> None:
 def test_a_key_change_ends_a_voided_revocation_at_an_air_gapped_site(fleet: Fleet) -> None:
     root, region = fleet.root, fleet.add_controller("region", level="regional")
     zone = fleet.add_controller("zone", region)
-    root.ctl("backup create --out", backup := fleet.directory / "root.age")
+    backup, site_admin = root.back_up(), theft.copy_admin(fleet, root)
 
     def revoke(proposal: Proposal) -> None:
         record = decide_revocation(
@@ -261,11 +261,12 @@ def test_a_key_change_ends_a_voided_revocation_at_an_air_gapped_site(fleet: Flee
     fleet.partition(zone)
     theft.replace_root(fleet, backup)
     fleet.advance(seconds=2 * RECONNECT_TIME_S)
-    with pytest.raises(AssertionError, match="change-key"):
-        region.send_bundle(zone)
+    bundle = region.export_bundle(zone)
+    assert "change-key" in zone.ctl("bundle import", *bundle, user=site_admin, code=None).err
 
+    root.confirm_membership()
     region.change_key()
-    region.send_bundle(zone, "--full")
+    zone.ctl("bundle import", *region.export_bundle(zone), user=site_admin, code=None)
     fleet.advance(seconds=RECONNECT_TIME_S)
 
     assert not theft.replica_of(zone).state.validity.restrictions.revoked_incarnation(region.id)
