@@ -150,8 +150,8 @@ class CertificateAuthenticator:
         self._calls = ActiveCalls(now, self._recheck_client)
         #: Additional checks that run on every authentication and recheck. A check fails by raising `ClientRejected`.
         self.checks: list[Callable[[ClientIdentity], None]] = []
-        #: Called when one of `checks` rejects a client that has a valid certificate.
-        self.on_rejection: list[Callable[[ClientIdentity, ClientRejected], None]] = []
+        #: Called when one of `checks` rejects a client that has a valid certificate, or a caller's CA is withdrawn.
+        self.on_rejection: list[Callable[[Identity, ClientRejected], None]] = []
         #: Called after CAs or revocations change, possibly before all active RPCs have been rechecked.
         self.on_recheck: list[Callable[[], None]] = []
 
@@ -171,7 +171,12 @@ class CertificateAuthenticator:
                 "CERTIFICATE_MISSING",
                 "this listener requires a client certificate",
             )
-        client = self._verify_cached(peer_certificates[0])
+        try:
+            client = self._verify_cached(peer_certificates[0])
+        except ClientRejected as rejection:
+            if rejection.reason == Reason.WITHDRAWN.value:
+                self._report(certificate_identity(parse_pem(peer_certificates[0])[0]), rejection)
+            raise
         if client.identity.kind is Kind.CONTROLLER:
             client = replace(client, key_proof=extract_proof(context.invocation_metadata() or ()))
         return self._run_checks(client)
@@ -199,10 +204,13 @@ class CertificateAuthenticator:
             self._check(client)
         except ClientRejected as rejection:
             rejection.client = client
-            for listener in self.on_rejection:
-                listener(client, rejection)
+            self._report(client.identity, rejection)
             raise
         return client
+
+    def _report(self, identity: Identity, rejection: ClientRejected) -> None:
+        for listener in self.on_rejection:
+            listener(identity, rejection)
 
     def rejection_reason(self, client: ClientIdentity) -> str:
         """Returns why a previously accepted client would now be rejected, or "" if it is still valid."""

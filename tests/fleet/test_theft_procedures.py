@@ -8,6 +8,7 @@ import shutil
 from contextlib import chdir
 from pathlib import Path
 
+from controller.fleet.revocation.entries import CALLER_TTL_MS
 from controller.fleet.trust import read_domain_trust
 from souverix.console.pages.attention import next_step_link
 from tests.fleet import theft
@@ -121,8 +122,9 @@ def test_replacement_closes_the_item_about_the_revoked_hosts_calls(fleet: Fleet)
     assert not root.attention("REVOKED_CALLER")
 
 
-def test_calls_of_a_replaced_host_are_audited(fleet: Fleet) -> None:
+def test_calls_of_a_replaced_host_are_reported_until_they_stop(fleet: Fleet) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
+    fleet.add_node("edge", zone)
     thief = theft.steal(fleet, zone)
     thief.stop()
     theft.revoke(fleet, zone)
@@ -131,8 +133,16 @@ def test_calls_of_a_replaced_host_are_audited(fleet: Fleet) -> None:
     thief.start()
     fleet.advance(seconds=RECONNECT_TIME_S)
 
-    entries = root.ctl("get audit --reason-code CERTIFICATE_AUTHORITY_WITHDRAWN -o wide").out
+    [item] = root.attention("REVOKED_CALLER")
+    entries = root.ctl(item.next_step.removeprefix("souverixctl ")).out
     assert "controller:zone-control was issued by a compromised CA" in entries
+    assert next_step_link(item, "/").url == "/domains/global/audit"
+    assert not zone.attention("REVOKED_CALLER"), "the node's old certificate is expected"
+
+    thief.stop()
+    fleet.clock.block(seconds=CALLER_TTL_MS / 1000)
+    fleet.advance(seconds=10)
+    assert not root.attention("REVOKED_CALLER")
 
 
 def test_a_revocation_explains_why_the_attention_item_counts_fewer_events(fleet: Fleet) -> None:

@@ -7,12 +7,12 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 
 from controller.auth.active_calls import ClientRejected
-from controller.auth.identities import ClientIdentity
 from controller.fleet.attention.signals import CertificateSignal
 from controller.fleet.revocation.entries import RevokedCallers
 from controller.telemetry import catalogue
 from controller.telemetry.catalogue import GaugeValue
 from souverix.trust.errors import Reason
+from souverix.trust.identity import Identity, Kind
 
 
 class CertificateExpiry:
@@ -39,7 +39,21 @@ class RevokedCallerMonitor:
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self.callers = RevokedCallers(now_ms)
 
-    def record(self, client: ClientIdentity, rejection: ClientRejected) -> None:
-        """Records a rejected request if the client's certificate was revoked or its domain was retired."""
-        if rejection.reason in (Reason.REVOKED.value, Reason.DOMAIN_RETIRED.value):
-            self.callers.record_rejection(client.domain, client.principal, str(rejection))
+    def record(self, client: Identity, rejection: ClientRejected) -> None:
+        """Records a rejected request if the client's certificate was revoked, its domain retired, or its host replaced.
+
+        Nodes and users are expected to present a withdrawn CA's certificates until they get new ones. So is a child
+        controller in the middle of a CA rotation, for which `rejection.client` is set.
+        """
+        is_former_host = (
+            rejection.reason == Reason.WITHDRAWN.value
+            and client.kind is Kind.CONTROLLER
+            and rejection.client is None
+        )
+        if is_former_host or rejection.reason in (
+            Reason.REVOKED.value,
+            Reason.DOMAIN_RETIRED.value,
+        ):
+            self.callers.record_rejection(
+                client.domain, client.principal, str(rejection), is_ca_withdrawn=is_former_host
+            )

@@ -288,6 +288,8 @@ class RevokedCaller:
     last_ms: int
     #: Why the caller was rejected.
     message: str
+    #: Whether the certificate is invalid because its CA was withdrawn, as by the replacement of a controller.
+    is_ca_withdrawn: bool = False
 
 
 class RevokedCallers:
@@ -298,13 +300,17 @@ class RevokedCallers:
         #: Ordered from least to most recently seen.
         self._callers: OrderedDict[tuple[str, str], RevokedCaller] = OrderedDict()
 
-    def record_rejection(self, domain: str, principal: str, message: str) -> None:
+    def record_rejection(
+        self, domain: str, principal: str, message: str, *, is_ca_withdrawn: bool = False
+    ) -> None:
         """Records a rejected request."""
         caller, now_ms = (domain, principal), self._now_ms()
         record = self._callers.get(caller)
         if record is None or now_ms - record.last_ms > CALLER_TTL_MS:
             record = RevokedCaller(domain, principal, now_ms, now_ms, message)
-        self._callers[caller] = replace(record, last_ms=now_ms, message=message)
+        self._callers[caller] = replace(
+            record, last_ms=now_ms, message=message, is_ca_withdrawn=is_ca_withdrawn
+        )
         self._callers.move_to_end(caller)
         if len(self._callers) > MAX_CALLERS:
             self._callers.popitem(last=False)

@@ -190,6 +190,8 @@ def next_step_link(item: attention_pb2.AttentionItem, return_url: str) -> NextSt
     if kind == "revoked caller" and item.next_step.endswith("--kind controller-revoked"):
         # The revocations page lists only certificates. The overview marks the domains of revoked controllers.
         step = NextStepLink("View domains", f"/domains/{item.domain}")
+    elif kind == "revoked caller" and item.next_step.startswith("souverixctl get audit"):
+        step = _AUDIT
     url = step.url.format(id=quote(short_name(item.resource)), back=quote(return_url))
     return NextStepLink(step.text, url if url.startswith("/") else domain_url + url)
 

@@ -19,6 +19,7 @@ from federation.state.lockout import LOCKOUT_SUFFIX, lockout_message
 from federation.state.retirement import find_retirement
 from federation.state.state import FederationState
 from souverix.trust.ca import RENEWAL_OVERDUE_FRACTION
+from souverix.trust.errors import Reason
 from souverix.v1 import attention_pb2
 
 CERTIFICATE_EXPIRING = AttentionKind(
@@ -125,14 +126,21 @@ def probe_revoked_callers(context: ProbeContext) -> Iterator[Condition]:
     """Reports clients that recently presented a revoked certificate or a certificate from a retired domain.
 
     Retired domains with a successor are skipped, because their members may still be migrating. So are rejections for
-    a lockout that a replacement has ended.
+    a lockout that a replacement has ended. If the replaced host calls again, it is reported for its withdrawn CA.
     """
     for caller in context.signals.read(RevokedCaller):
         retirement = find_retirement(context.replica.state, caller.domain)
         if retirement is not None and retirement.successor:
             continue
+        message = caller.message
         if retirement is not None:
             next_step = f"souverixctl describe domain {caller.domain}"
+        elif caller.is_ca_withdrawn:
+            message = (
+                f"its certificate is from a withdrawn CA of domain {caller.domain}, so a replaced or "
+                "outdated host is running; find its address in the audit log, and stop or block it"
+            )
+            next_step = f"souverixctl get audit --reason-code {Reason.WITHDRAWN.value} -o wide"
         elif not caller.message.endswith(LOCKOUT_SUFFIX):
             next_step = f"souverixctl get revocations --domain {caller.domain}"
         elif lockout_message(context.replica.state, context.domain, caller.domain):
@@ -146,7 +154,7 @@ def probe_revoked_callers(context: ProbeContext) -> Iterator[Condition]:
             f"{kind}s/{name}",
             Severity.HIGH,
             caller.first_ms,
-            f"{caller.principal} is still sending requests: {caller.message}",
+            f"{caller.principal} is still sending requests: {message}",
             next_step,
             nodes=int(kind == "node"),
         )
