@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import sys
 from unittest import mock
 
 import pytest
 
+from controller.eventlog.archive.archived_log import ArchivedLog
+from controller.eventlog.port import Leadership
 from controller.features.attention.conditions import item_id
 from controller.features.attention.feed import SLOW_PROBE_INTERVAL_S
 from controller.fleet.secret_history import SecretScan
 from controller.pki.signing import Ed25519Signer
+from controller.replica.pruning_worker import PruningJob, run_job
+from controller.replica.retention import ArchivePruner
 from federation.events.aspects import ATTENTION_MARK
 from souverix.v1 import attention_pb2, authority_pb2, domain_pb2
 from tests.fleet import theft
 from tests.fleet.fleet import Controller, Fleet
+from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
 
 
 @pytest.fixture
@@ -142,6 +148,95 @@ def test_a_restore_keeps_the_exposure_of_an_air_gapped_site(fleet: Fleet) -> Non
 
     assert len(list_items(fleet)) == 1
     assert list_exposed(root) == {"unchanged"}
+
+
+def test_a_failover_keeps_the_items_and_their_acknowledgement(
+    fleet: Fleet, zone: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    share_logs_between_replicas(monkeypatch)
+    root = fleet.root
+    for policy in ("global/base", "global/gone"):
+        write_secret(root, "create", policy)
+    root.ctl("delete policy global/gone --yes")
+    with fail_over_to_standby(root):
+        theft.revoke(fleet, zone)
+        in_use, removed = list_items(fleet)
+        root.ctl(f"set attention {removed.id} --state acknowledged --reason disabled")
+
+    assert [item.id for item in list_items(fleet)] == [in_use.id]
+    write_secret(root, "set", "global/base")
+    assert not list_items(fleet)
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_the_item_returns_with_a_revocation_that_the_backup_lacks(
+    fleet: Fleet, zone: Controller, is_replaced: bool
+) -> None:
+    root = fleet.root
+    fleet.add_controller("sibling")
+    for policy in ("global/changed", "global/unchanged"):
+        write_secret(root, "create", policy)
+    backup = root.back_up()
+    theft.revoke(fleet, zone)
+    if is_replaced:
+        theft.rebuild(fleet, zone)
+    write_secret(root, "set", "global/changed")
+    [before] = list_items(fleet)
+
+    root.restore(backup)
+
+    assert [item.id for item in list_items(fleet)] == [before.id]
+    root.confirm_membership(*["--admit=zone-control"] * is_replaced)
+    fleet.advance(seconds=5)
+    assert list_exposed(root) == {"unchanged"}
+    write_secret(root, "set", "global/unchanged")
+    assert not list_items(fleet)
+
+
+def prune_log(fleet: Fleet, at: Controller, patch: pytest.MonkeyPatch) -> None:
+    """Archives a controller's log as one segment, and prunes it as if all history had expired."""
+    replica = theft.replica_of(at)
+    log = replica.log
+    assert isinstance(log, ArchivedLog)
+
+    async def run_worker(_module: str, stdin: bytes) -> int:
+        return run_job(PruningJob.from_json(stdin))
+
+    async def prune() -> None:
+        segment = await log.archive_next()
+        assert segment is not None
+        await log.trim(Leadership(replica.journal().fencing_token), segment)
+        assert await ArchivePruner(replica, log, replica.config.history).prune_next(sys.maxsize)
+
+    patch.setattr(
+        "controller.eventlog.archive.archived_log.SEGMENT_COMMITS", replica.state.next_offset - 1
+    )
+    patch.setattr("controller.replica.retention.SEGMENTS_PER_JOB", 1)
+    patch.setattr("controller.replica.retention.run_module", run_worker)
+    fleet.clock.run(prune())
+
+
+def test_a_state_rebuilt_from_a_pruned_log_has_the_same_items(
+    fleet: Fleet, zone: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root = fleet.root
+    write_secret(root, "create", "global/base")
+    ciphertext = theft.read_ciphertext(root, "global/base")
+    root.ctl("create node till")
+    for value in (ciphertext, "none"):
+        root.ctl("set desired-state till --config", f"app:password={value}")
+    theft.revoke(fleet, zone)
+    before = [item.id for item in list_items(fleet)]
+    assert len(before) == 2
+    events = "get event-log --domain global --limit 0"
+    event_count = root.ctl(events).out.count("nodes/till")
+
+    prune_log(fleet, root, monkeypatch)
+    root.restore(root.back_up())
+
+    assert root.ctl(events).out.count("nodes/till") < event_count
+    assert [item.id for item in list_items(fleet)] == before
+    assert list_exposed(root) == {"base", "till"}
 
 
 def test_a_replaced_root_exposes_the_secrets_of_every_domain(
