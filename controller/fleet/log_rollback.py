@@ -17,7 +17,7 @@ from federation.events.aspects import LOG_ROLLED_BACK
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Identity, Key, Lane
 from federation.events.incarnations import get_generation_end, is_restored, is_valid_incarnation
-from federation.state.dropped_events import MAX_TRACKED_EVENTS
+from federation.state.dropped_events import MAX_NAME_LENGTH, MAX_TRACKED_EVENTS
 from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
 
@@ -30,6 +30,9 @@ MAX_REPEATS_PER_RESTORE = 4
 
 #: Maximum backoff before a controller starts a new incarnation. Each incarnation creates new streams on every peer.
 MAX_PAUSE_S = 60.0
+
+#: How long after the end of its recovery a restore counts as recent: 30 days.
+RECENT_RESTORE_MS = 30 * 86_400_000
 
 #: The end of the year 9999. A faulty clock can produce later timestamps, which cannot be formatted.
 _LAST_SECOND = 253_402_300_799
@@ -53,6 +56,17 @@ def get_latest_record(state_view: StateView, domain: str) -> facts_pb2.LogRolled
     newest_record = deepcopy(max(records, key=lambda record: record.incarnation))
     newest_record.key_epoch = max(record.key_epoch for record in records)
     return newest_record
+
+
+def has_recent_restore(state_view: StateView, domain: str, now_ms: int) -> bool:
+    """Returns whether a domain's controller was restored so recently that it reports the writes of revoked users."""
+    restore = get_latest_record(state_view, domain)
+    if restore is None or not restore.HasField("start_time"):
+        return False
+    return (
+        not restore.HasField("end_time")
+        or now_ms < restore.end_time.ToMilliseconds() + RECENT_RESTORE_MS
+    )
 
 
 def _iter_records(
@@ -154,8 +168,9 @@ def format_dropped_event(event: facts_pb2.DroppedEvent) -> str:
     """Describes a dropped event so that an operator can redo the change."""
     write_time = Timestamp(seconds=min(hlc_to_ms(event.stamp) // 1000, _LAST_SECOND))
     request = f", request {event.request_id}" if event.request_id else ""
+    summary = f" ({event.summary[:MAX_NAME_LENGTH]})" if event.summary else ""
     return (
-        f"{event.aspect} of {event.subject}, by {event.principal} at {event.controller}, "
+        f"{event.aspect} of {event.subject}{summary}, by {event.principal} at {event.controller}, "
         f"{write_time.ToJsonString()}{request}"
     )
 

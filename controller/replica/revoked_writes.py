@@ -3,6 +3,7 @@
 For example, mallory is revoked on Tuesday, and the controller is restored from Monday's backup on Wednesday at 10:00. A
 peer returns the revocation at 10:20. The report lists mallory's writes of those twenty minutes. They stay in effect,
 because only an operator can judge them. A revocation that an operator repeats during the recovery counts too.
+Writes that this controller forwarded to their master-of-record are listed whatever their outcome.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from collections.abc import AsyncIterator, Iterator
 
 from controller.auth.caller import Caller
 from controller.auth.methods import METHODS
+from controller.fleet.audit.entries import FORWARDED
 from controller.fleet.audit.verbs import action_verb
 from controller.fleet.log_rollback import get_latest_record
 from controller.fleet.revocation.targets import COLLECTION
@@ -54,7 +56,10 @@ async def list_revoked_writes(replica: Replica) -> list[backup_pb2.Loss]:
             causes.setdefault(key, cause)
             counts[key] += 1
             if counts[key] <= MAX_NAMED_WRITES:
-                names[key].append(f"{record.verb or action_verb(record.action)} {record.resource}")
+                name = f"{record.verb or action_verb(record.action)} {record.resource}"
+                names[key].append(
+                    f"{name} ({record.message})" if record.reason == FORWARDED else name
+                )
     since = timestamp(restore.start_time.seconds * 1000).ToJsonString()
     return [
         backup_pb2.Loss(
@@ -159,7 +164,10 @@ async def _read_user_writes(
                 record = event.audit
                 if (
                     hlc_to_ms(event.stamp) >= start_ms  # A parent also returns earlier entries.
-                    and record.outcome == audit_pb2.AUDIT_OUTCOME_ALLOWED
+                    and (
+                        record.outcome == audit_pb2.AUDIT_OUTCOME_ALLOWED
+                        or record.reason == FORWARDED
+                    )
                     and record.principal.startswith(("user:", "oidc:"))
                 ):
                     yield stream.domain, commit_ms, record

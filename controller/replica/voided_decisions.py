@@ -32,6 +32,7 @@ from federation.events.aspects import (
 )
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Aspect, Key, StreamId
+from federation.state import dropped_events
 from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2
 from souverix.internal.v1.facts_pb2 import DroppedEvents
@@ -60,6 +61,7 @@ class _Event(NamedTuple):
     aspect: str
     principal: str
     stamp: int
+    summary: str = ""
 
 
 def scan_voided_decisions(replica: Replica) -> Iterator[Loss | None]:
@@ -74,7 +76,14 @@ def scan_voided_decisions(replica: Replica) -> Iterator[Loss | None]:
     state, seen = replica.state, set[_Event]()
     for reporter, report in _iter_reports(state, replica.identity.domain):
         events = [
-            _Event(report.domain, event.subject, event.aspect, event.principal, event.stamp)
+            _Event(
+                report.domain,
+                event.subject,
+                event.aspect,
+                event.principal,
+                event.stamp,
+                event.summary,
+            )
             for event in report.events
             if event.controller == state.controller
         ]
@@ -85,10 +94,9 @@ def scan_voided_decisions(replica: Replica) -> Iterator[Loss | None]:
             is_incomplete |= copied_event is None
             yield None
         for event in events:
-            decision = _identify_decision(event)
-            loss = None if decision in seen else _describe(state, event, reporter)
+            loss = None if event in seen else _describe(state, event, reporter)
             if loss is not None:
-                seen.add(decision)
+                seen.add(event)
             yield loss
         if is_incomplete:
             yield Loss(
@@ -99,13 +107,6 @@ def scan_voided_decisions(replica: Replica) -> Iterator[Loss | None]:
                 "records for further revocations and retirements",
                 fix="souverixctl get audit --action events.voided",
             )
-
-
-def _identify_decision(event: _Event) -> _Event:
-    """Returns the same value for all events of one decision. Creating a role binding writes two aspects at once."""
-    if event.subject.startswith("bindings/"):
-        return event._replace(aspect="", stamp=hlc_to_ms(event.stamp))
-    return event
 
 
 def _iter_reports(state: FederationState, root_domain: str) -> Iterator[tuple[str, DroppedEvents]]:
@@ -141,6 +142,10 @@ def _describe(state: FederationState, event: _Event, reporter: str) -> Loss | No
     if (collection, event.aspect) not in _DESCRIPTIONS or domain not in state.authority.records:
         return None
     aspect, description = _DESCRIPTIONS[collection, event.aspect]
+    if collection == "bindings":
+        if not event.summary:  # A new binding is listed for its spec, not also for its existence.
+            return None
+        description += f" ({event.summary[: dropped_events.MAX_NAME_LENGTH]!r})"
     revoked_incarnation = state.validity.restrictions.revoked_incarnation(state.controller)
     if any(
         write.origin.controller == state.controller
@@ -151,15 +156,12 @@ def _describe(state: FederationState, event: _Event, reporter: str) -> Loss | No
     time = "an invalid time"
     with suppress(ValueError):
         time = f"{datetime.fromtimestamp(hlc_to_ms(event.stamp) // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
-    advice = "repeat it unless the attacker made it"
-    if collection == "bindings":
-        advice += ", and take the role and members from your own records, because reports omit them"
     return Loss(
         kind=LOSS_KIND_VOIDED_DECISION,
         domain=domain,
         resource=get_resource_name(domain, subject),
         message=f"the {description} by {event.principal[:MAX_NAME_LENGTH]!r} at {time} is void "
-        f"(reported by {reporter}); {advice}",
+        f"(reported by {reporter}); repeat it unless the attacker made it",
         fix=f"souverixctl {_build_command(aspect, domain, name)}",
     )
 

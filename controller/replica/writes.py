@@ -17,7 +17,7 @@ from google.protobuf.message import Message
 from controller.auth.authorizer import Authorizer
 from controller.auth.caller import Caller
 from controller.errors.exceptions import OUTCOME_UNKNOWN, ForwardedStatus, NoRoute, ServiceError
-from controller.fleet.audit.entries import audit_drafts, audit_in_domains
+from controller.fleet.audit.entries import audit_drafts, audit_forwarding, audit_in_domains
 from controller.fleet.audit.names import audit_resource_name
 from controller.fleet.provenance import Author, derive_provenance
 from controller.fleet.twin.freshness import PeerReachability
@@ -304,6 +304,11 @@ class Writer:
         if call.needs_authority:
             decision = self._route(call, journal)
             if decision.route is WriteRoute.FORWARD:
+                if not call.validate_only:
+                    record = call.caller.audit_record(
+                        call.method, call.request, resource=call.resource
+                    )
+                    audit_forwarding(proposal, record, call.domain, decision.master_of_record)
                 return _Decision(forward_to=decision.master_of_record)
             unconfirmed = decision.route is WriteRoute.LOCAL_UNCONFIRMED
             if unconfirmed:

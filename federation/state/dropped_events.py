@@ -12,12 +12,14 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Iterable
+from itertools import accumulate
 from typing import NamedTuple
 
-from federation.events.aspects import AUDIT, KEY_RETIREMENT
+from federation.events.aspects import AUDIT, EXISTENCE, KEY_RETIREMENT, ROLE_BINDING
 from federation.events.codec import Write, aspect_by_name
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2, snapshot_pb2
+from souverix.v1.options_pb2 import Role
 
 #: Number of dropped events per domain (about 4 MB) that remain after an eviction, which starts at a quarter more.
 MAX_TRACKED_EVENTS = 10_000
@@ -31,6 +33,9 @@ MAX_EXAMPLES = 20
 #: Longer names are truncated. Only a compromised controller writes them.
 MAX_NAME_LENGTH = 512
 
+#: Limit on the members in a summary, which leaves space within `MAX_NAME_LENGTH` for the role and the omitted count.
+MAX_MEMBERS_LENGTH = 450
+
 
 class EventIdentity(NamedTuple):
     """The fields that still identify an event after it is reappended with a new sequence number."""
@@ -41,6 +46,7 @@ class EventIdentity(NamedTuple):
     aspect: Aspect
     principal: str
     request_id: str
+    summary: str
 
 
 def is_client_write(event: EventIdentity | facts_pb2.DroppedEvent) -> bool:
@@ -62,7 +68,21 @@ def _get_event_identity(write: Write) -> EventIdentity:
         write.aspect,
         write.principal[:MAX_NAME_LENGTH],
         write.request_id[:MAX_NAME_LENGTH],
+        _summarize_binding(write) if write.subject.startswith("bindings/") else "",
     )
+
+
+def _summarize_binding(write: Write) -> str:
+    """Describes the access that an event grants or removes. The event may be forged, and was never validated."""
+    if write.aspect != ROLE_BINDING:
+        return "deleted" if write.aspect == EXISTENCE and not write.body().exists else ""
+    spec = write.body_as(ROLE_BINDING)
+    role = Role.Name(spec.role) if spec.role in Role.values() else "unknown"
+    lengths = accumulate(len(f"{member}, ") for member in spec.members[:MAX_MEMBERS_LENGTH])
+    count = sum(length <= MAX_MEMBERS_LENGTH for length in lengths)
+    omitted = f" and {len(spec.members) - count} more" if count < len(spec.members) else ""
+    members = ", ".join(spec.members[:count])
+    return f"{role.removeprefix('ROLE_').lower().replace('_', '-')} for {members}{omitted}"
 
 
 class DroppedEvents:
@@ -132,6 +152,7 @@ class DroppedEvents:
                     aspect_by_name(event.aspect),
                     event.principal,
                     event.request_id,
+                    event.summary,
                 )
                 for event in record.events
             )

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pytest
 
 from controller.pki.signing import Ed25519Signer
+from tests.fleet import theft
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
 
@@ -161,3 +164,37 @@ def test_leaf_lists_the_writes_after_catching_up(fleet: Fleet) -> None:
 
     [item] = zone.attention("REVOKED_USER_WRITES")
     assert "user:mallory, whose certificate is revoked, made 1 write" in item.cause
+
+
+@pytest.mark.parametrize("is_upstream", [False, True])
+def test_forwarded_writes_are_listed(fleet: Fleet, is_upstream: bool) -> None:
+    root, region = fleet.root, fleet.add_controller("region", level="regional")
+    restored, executor = (region, root) if is_upstream else (root, region)
+    fleet.add_controller("zone", region)
+    root.ctl("create role-binding region --role=domain-admin --member=user:mallory")
+    mallory = theft.issue_user(fleet, restored, "mallory")
+    if is_upstream:
+        root.ctl("federation transfer-authority region --to global-control --reason central")
+    fleet.advance(seconds=5)
+    create = "create policy --config app:port=1 --yes"
+    restored.ctl(create, "region/earlier", user=mallory)
+    assert "earlier" not in restored.ctl("get audit --reason-code FORWARDED").out
+    # A restored child can forward writes as soon as its link is up, before it has caught up.
+    with mock.patch("controller.fleet.recovery.has_due_records", return_value=False):
+        restored.restore(restored.back_up())
+        fleet.advance(seconds=RECONNECT_TIME_S)
+        assert f"by {executor.id}" in restored.ctl(create, "region/planted", user=mallory).out
+        restored.ctl(create, "region/previewed", "--dry-run", user=mallory)
+        if not is_upstream:
+            root.ctl("pki rotation start zone", user=mallory)
+
+        fleet.partition(region)
+        restored.ctl(REVOKE, "--domain", restored.name)
+        fleet.advance(seconds=15)
+
+    items = {item.domain: item for item in restored.attention("REVOKED_USER_WRITES")}
+    item = items.pop("region")
+    assert "made 1 write in region" in item.cause
+    assert f"planted (forwarded to {executor.id})" in item.cause
+    assert "planted" in restored.ctl(item.next_step.removeprefix("souverixctl ")).out
+    assert list(items) == ([] if is_upstream else ["zone"])

@@ -81,19 +81,36 @@ def test_confirmation_lists_the_voided_decisions_until_they_are_repeated(fleet: 
     assert list_fixes(root) == []
 
 
-def test_a_voided_new_role_binding_is_listed_once_with_a_working_step(fleet: Fleet) -> None:
+def test_each_voided_role_binding_change_is_listed_once_with_its_members(fleet: Fleet) -> None:
     root = fleet.root
-    fleet.add_controller("zone")
+    zone = fleet.add_controller("zone")
+    for name in ("team", "gone"):
+        root.ctl(f"create role-binding global/{name} --role domain-admin --member user:mallory")
     backup = root.back_up()
     root.ctl("create role-binding global/door --role viewer --member user:eve")
+    root.ctl("set role-binding global/team --member user:bob --member user:carol")
+    root.ctl("delete role-binding global/gone")
+    crowd = (f"--member=user:member-{number:03}" for number in range(100))
+    root.ctl("create role-binding global/crowd --role viewer", *crowd)
     fleet.advance(seconds=5)
 
     theft.replace_root(fleet, backup)
+    zone.stop()
+    zone.start()
+    fleet.advance(seconds=RECONNECT_TIME_S)
 
     lines = root.ctl("federation confirm-membership --dry-run").out.splitlines()
-    [fix] = [line.partition("souverixctl ")[2] for line in lines if "role-binding" in line]
-    [loss] = [line for line in lines if "/door" in line]
-    assert "members from your own records" in loss
+    for name, summary in (
+        ("door", "'viewer for user:eve'"),
+        ("team", "'domain-admin for user:bob, user:carol'"),
+        ("gone", "'deleted'"),
+        ("crowd", "user:member-025 and 74 more'"),
+    ):
+        [loss] = [line for line in lines if f"/{name}" in line]
+        assert summary in loss
+    events = zone.ctl("get event-log --domain global --limit 0 -o yaml", user=root.admin).out
+    assert "user:member-099" in events
+    [fix] = {line.partition("souverixctl ")[2] for line in lines if "role-binding" in line}
     assert "user:eve" not in root.ctl(fix).out
 
 

@@ -6,15 +6,12 @@ import asyncio
 from collections.abc import Sequence
 
 from controller.fleet.attention.signals import RevokedUserWrites
-from controller.fleet.log_rollback import get_latest_record, rollback_record_key
+from controller.fleet.log_rollback import has_recent_restore, rollback_record_key
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.revoked_writes import IN_FLIGHT_MS, list_revoked_writes
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import EXISTENCE, LOG_ROLLED_BACK, REVOCATION, ROLE_BINDING
 from federation.state.applied import AppliedCommit
-
-#: How long after the end of a recovery the writes are reported: 30 days.
-REPORT_TTL_MS = 30 * 86_400_000
 
 
 class RevokedWritesMonitor(Reconciler[str]):
@@ -55,8 +52,6 @@ class RevokedWritesMonitor(Reconciler[str]):
         return None
 
     def _has_recent_restore(self) -> bool:
-        restore = get_latest_record(self.state, self.replica.config.controller.domain)
-        return restore is not None and (
-            not restore.HasField("end_time")
-            or wall_clock_ms() < restore.end_time.ToMilliseconds() + REPORT_TTL_MS
+        return has_recent_restore(
+            self.state, self.replica.config.controller.domain, wall_clock_ms()
         )

@@ -23,7 +23,7 @@ from controller.features.rotation.descendants import describe_descendant_ca, lis
 from controller.features.rotation.phases import RotationStep
 from controller.features.rotation.status import build_rotation_status, read_pending_csr
 from controller.features.rotation.users import UserTracker
-from controller.fleet.audit.entries import write_audit
+from controller.fleet.audit.entries import audit_forwarding, write_audit
 from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.state_view import StateView, optional_ms, summarize_names
 from controller.fleet.trust import (
@@ -252,6 +252,13 @@ class RotationService(ServicePart):
         writer = delivering_controller(table, parent or domain)
         if writer and writer != self._state.controller:
             self._replica.require_leader()
+            if not request.validate_only:
+                entry = caller.audit_record(
+                    method_for_request(request), request, resource=f"domains/{domain}"
+                )
+                await self._replica.journal().submit(
+                    lambda proposal: audit_forwarding(proposal, entry, domain, writer)
+                )
             serialized_request = request.SerializeToString()
             reply = create_response(request)
             reply.ParseFromString(

@@ -10,6 +10,7 @@ from typing import Final
 
 from controller.fleet.audit.changes import Change, changes_between, truncate_value
 from controller.fleet.audit.names import audit_resource_name, canonical_name
+from controller.fleet.log_rollback import has_recent_restore
 from federation.events import aspects
 from federation.events.aspects import AUDIT, DECLARED, EXISTENCE, PLACEMENT
 from federation.events.codec import Write
@@ -35,6 +36,9 @@ _MIN_CHARS_BY_FIELD: Final = {"role_binding.members": 80 * 1024}
 MAX_ENTRIES_BYTES: Final = 160 * 1024
 
 TRUNCATED: Final = "(cut)"
+
+#: The reason in the entries of `audit_forwarding`.
+FORWARDED: Final = "FORWARDED"
 
 #: Matches the aspect and top-level field at the start of a path. Each field of a component is budgeted separately.
 _FIELD: Final = re.compile(r'\w*(?:\.components\.(?:"[^"]*"|[^.]+))?\.?\w*')
@@ -137,6 +141,21 @@ def audit_in_domains(
 ) -> None:
     """Adds the same audit entry, with no changes listed, to each of `domains`."""
     _write_domain_entries(proposal, record, {domain: {} for domain in domains})
+
+
+def audit_forwarding(
+    proposal: Proposal, record: audit_pb2.AuditRecord, domain: str, controller: str
+) -> None:
+    """Audits a write that is about to be forwarded to `controller`, if this controller was restored recently.
+
+    The author's revocation may be lost (see `controller.replica.revoked_writes`). The other controller's entry does not
+    suffice, because it arrives late or, from upstream, never.
+    """
+    if has_recent_restore(proposal, proposal.identity.domain, proposal.wall_ms):
+        entry = _copy(record)
+        entry.outcome, entry.reason = audit_pb2.AUDIT_OUTCOME_OBSERVED, FORWARDED
+        entry.message = f"forwarded to {controller}"
+        _write_entry(proposal, entry, domain)
 
 
 def _write_domain_entries(
