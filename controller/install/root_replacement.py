@@ -6,6 +6,7 @@ The command only prepares the key store. The controller publishes the new keys w
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
@@ -41,15 +42,16 @@ from souverix.formats.bundle.root_chain import (
     read_genesis,
 )
 from souverix.internal.v1.facts_pb2 import Genesis, RootReplacement
-from souverix.pkcs11.keys import read_ca_key
+from souverix.pkcs11.keys import ensure_ca_key, read_ca_key
 from souverix.pkcs11.options import ask_pin
+from souverix.pkcs11.uri import KeyUri, is_uri
 from souverix.trust import certificates
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.ca import IssuingCa, ServerNames
 from souverix.trust.files import CA_KEY_FILE, is_ca_key_encrypted, read_ca, write_ca, write_file
 from souverix.trust.generations import next_generation
 from souverix.trust.identity import Kind
-from souverix.trust.keys import Ed25519Verifier, new_tls_key, to_pem
+from souverix.trust.keys import Ed25519Verifier, TlsKey, new_tls_key, to_pem
 from souverix.v1.backup_pb2 import Backup
 from souverix.v1.signing_key_pb2 import RootSuccession
 
@@ -77,6 +79,11 @@ class KeyReplacement:
             raise RestoreRejected(
                 "--replace-keys applies only to the root controller; replace any other controller "
                 "with a token from `souverixctl create token --replace` at its parent"
+            )
+        if is_uri(str(root_key)):
+            raise RestoreRejected(
+                f"--root-key must be a file, because {LAST_GENESIS_FILE} is kept beside it; for a key "
+                "in an HSM, pass a file that contains its URI, such as offline/root-key.pem"
             )
         passphrase = passphrase_file.readline().rstrip(b"\r\n") if passphrase_file else None
         self._config, self._ca_dir = config, ca_dir
@@ -106,12 +113,13 @@ class KeyReplacement:
                 files.append(config.tls.files)
             old_chain = _read_first([each.certificate for each in files])
             roots = _read_first([each.roots for each in files])
+            ca_key = self._generate_ca_key()
         genesis = self._grant(signer.public_key, known)
         generation = genesis.key.first_incarnation
         replacement = RootReplacement(
             genesis=genesis, commits=backup.commits, backup_time=backup.create_time
         )
-        ca = self._issue_ca(self._root_ca, old_chain[1:2], roots) if self._root_ca else None
+        ca = self._issue_ca(self._root_ca, ca_key, old_chain[1:2], roots) if self._root_ca else None
         if ca is not None:
             replacement.ca_certificate, replacement.root_certificate = map(
                 certificates.to_der, ca.certificates
@@ -170,9 +178,17 @@ class KeyReplacement:
             entries[FORMER_STORAGE_KEY_PREFIX + keys.key_id] = keys.storage_key.hex().encode()
         return entries
 
+    def _generate_ca_key(self) -> TlsKey:
+        """Generates the new CA's key, in the PKCS#11 token of `ca.key` if that is set."""
+        if self._config.ca is None or not self._config.ca.key:
+            return new_tls_key()
+        # The thief had the PIN, and could have planted a key under any predictable label.
+        return ensure_ca_key(KeyUri.for_service(self._config.ca.key).sibling(secrets.token_hex(8)))
+
     def _issue_ca(
         self,
         root: IssuingCa,
+        key: TlsKey,
         old_cas: Sequence[x509.Certificate],
         old_roots: Sequence[x509.Certificate],
     ) -> IssuingCa:
@@ -186,7 +202,7 @@ class KeyReplacement:
             raise RestoreRejected(
                 f"{self._ca_dir} does not contain this federation's current root CA"
             )
-        key, now, record = new_tls_key(), utc_now(), self._ca_dir / LAST_CA_FILE
+        now, record = utc_now(), self._ca_dir / LAST_CA_FILE
         if former_cas := [*old_cas, *_read_first([record])]:
             certificate = root.issue_successor(
                 key.public_key(), former_cas[0], now, supersedes=former_cas

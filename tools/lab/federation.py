@@ -23,6 +23,7 @@ import grpc
 
 from controller.pki.key_store import KeyStore
 from souverix.client import Client, Context
+from souverix.pkcs11.keys import read_ca_key
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import read_ca
 from souverix.trust.identity import Kind
@@ -116,8 +117,9 @@ class LocalFederation(LocalLayout):
             *_log_options(plan),
             *plan.install_options,
         )
-        passphrase = (offline / "passphrase").read_bytes().strip()
-        root = read_ca(offline, passphrase, datetime.now(UTC))
+        file = offline / "passphrase"  # Keys in an HSM have none.
+        passphrase = file.read_bytes().strip() if file.exists() else None
+        root = read_ca(offline, passphrase, datetime.now(UTC), read_ca_key)
         self._certificates = LocalCertificates(self.directory / "certificates", (), root)
         self._adopt_ca(plan.domain)
 
