@@ -178,7 +178,7 @@ class TlsSection:
     #: PEM file containing the certificate chain. Set it together with `key` and `roots` as an alternative to
     #: `directory`.
     certificate: str = ""
-    #: PEM file containing the private key.
+    #: PEM file containing the private key. If it differs from `certificate`, you must renew the certificate yourself.
     key: str = ""
     #: PEM file containing the trusted root CAs.
     roots: str = ""
@@ -190,6 +190,11 @@ class TlsSection:
             return TrustFiles.in_directory(Path(self.directory))
         paths = (self.certificate, self.key, self.roots)
         return TrustFiles(*map(Path, paths)) if self.certificate else None
+
+    @property
+    def is_renewed_externally(self) -> bool:
+        """Whether the key is in a separate file, which means that an external tool renews the certificate."""
+        return self.key != self.certificate
 
 
 @dataclass(frozen=True, slots=True)

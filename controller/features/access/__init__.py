@@ -40,8 +40,7 @@ def install(host: Host) -> None:
         host.run_always(key_monitor)
         host.signals.provide(CaKeySignal, key_monitor.signals)
     renewal = None
-    # If the certificate and key are configured as separate files, an external tool renews them.
-    if host.issuer is not None and config.tls is not None and not config.tls.certificate:
+    if host.issuer is not None and config.tls is not None and not config.tls.is_renewed_externally:
         renewal = ControllerCertificateRenewer(
             host.issuer, authenticator.credentials, replica.keys.store
         )

@@ -177,7 +177,7 @@ class StragglerSearch:
         )
         state, reason = WAITING, requirements.find_unmet(issuer_key, installed_trust)
         renews_automatically = self._issuer is not None and not (
-            config.tls and config.tls.certificate
+            config.tls and config.tls.is_renewed_externally
         )
         if is_key_missing:
             state, reason = MANUAL, "does not have the key of its new CA; roll back the rotation"
