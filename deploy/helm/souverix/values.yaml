@@ -8,6 +8,7 @@ image:
 
 controller:
   replicas: 2                      # one leader; the other replicas are standbys
+  maintenance: false               # runs the pods without the controller, so that you can restore a backup in them
   # Keep this Secret unchanged after `federation change-key`, because the storage key is derived from it.
   keySecret: ""                    # required: a Secret with signing-key.pem, plus genesis.bin for the root domain
   # Set exactly one of these two Secrets:

@@ -113,8 +113,12 @@ spec:
       containers:
         - name: controller
           {{- include "souverix.image" . | nindent 10 }}
+          {{- if $component.maintenance }}
+          command: [sleep, infinity]
+          {{- else }}
           command: [souverix-controller, run]
           args: [--config, /etc/souverix/config/$(POD_NAME).toml]
+          {{- end }}
           {{- include "souverix.env" (list . "controller") | nindent 10 }}
           {{- with list $component.proxySecret $component.s3Secret | compact }}
           envFrom:
@@ -132,6 +136,7 @@ spec:
             {{- if $component.metrics.enabled }}
             - {name: metrics, containerPort: 9464}
             {{- end }}
+          {{- if not $component.maintenance }}
           # A replica that cannot read its event log fails the readiness probe, but stays live so that it is not
           # restarted.
           livenessProbe:
@@ -143,6 +148,7 @@ spec:
             httpGet: {port: health, path: /readyz}
             periodSeconds: 5
             timeoutSeconds: 5
+          {{- end }}
           resources: {{- toYaml $component.resources | nindent 12 }}
           volumeMounts:
             - {name: config, mountPath: /etc/souverix/config, readOnly: true}

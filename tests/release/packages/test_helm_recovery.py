@@ -1,0 +1,240 @@
+"""The chart's pods renew their certificates, and are replaced and restored with the guides' commands."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import subprocess
+import time
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+import pytest
+import yaml
+
+from controller.config.file import load_config
+from controller.pki.signing import Ed25519Signer
+from tests.conftest import find_program
+from tests.operator_shell import commands_on
+from tests.process.ctl import Ctl, run_controller
+from tests.processes import ProcessStarter, RunningProcess, free_port
+from tests.release.packages.pods import Pod
+from tools.lab.certificates import TRUST_DOMAIN
+from tools.lab.federation import LocalFederation
+from tools.lab.layout import DomainPlan
+from tools.lab.waiting import eventually
+
+pytestmark = [
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(os.geteuid() != 0, reason="needs root to run pods as their own user"),
+]
+
+CHART = Path(__file__).resolve().parents[3] / "deploy" / "helm" / "souverix"
+REGION = "region-a"
+SERVER_NAME = f"{REGION}.global.{TRUST_DOMAIN}"
+
+
+def read_commands(section: str) -> list[str]:
+    return "".join(commands_on(section)).replace("\\\n", "").splitlines()
+
+
+class Release:
+    """A region with new keys, two replicas and an external etcd."""
+
+    def __init__(
+        self,
+        federation: LocalFederation,
+        directory: Path,
+        starter: ProcessStarter,
+        *ca_options: str,
+    ) -> None:
+        self._federation, self.directory, self._starter = federation, directory, starter
+        self._processes: list[RunningProcess] = []
+        self._etcd_port = free_port()
+        self.pods = [
+            Pod(name, directory / "volumes" / name, starter)
+            for name in (f"{REGION}-controller-{number}" for number in range(2))
+        ]
+        self.ctl = Ctl.at(federation, "global", SOUVERIX_SERVER_NAME=SERVER_NAME)
+        self.ctl.server = ",".join(pod.addresses[7400] for pod in self.pods)
+        for secret in ("keys", "etcd"):
+            (directory / secret).mkdir(parents=True)
+        key, parent_ca = (
+            directory / "keys" / "signing-key.pem",
+            federation.certificates.authority("global"),
+        )
+        run_controller("keygen", "--out", key)
+        self.public_key = Ed25519Signer.load(key).public_key.hex()
+        self.ctl(
+            "pki", "issue-ca", REGION, "--ca-dir", parent_ca, "--out", directory / "ca", *ca_options
+        )
+        create_certificate = (
+            "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=etcd "
+            "-addext subjectAltName=IP:127.0.0.1 -keyout tls.key -out tls.crt"
+        )
+        subprocess.run(create_certificate.split(), cwd=directory / "etcd", check=True)
+        shutil.copy(directory / "etcd" / "tls.crt", directory / "etcd" / "ca.crt")
+
+    def start(self, *, maintenance: bool = False) -> None:
+        """Installs or upgrades the release."""
+        self.stop()
+        self._start_etcd()
+        parent = load_config(self._federation.config_path("global"))
+        settings = {
+            "controller": {"id": f"{REGION}-control", "domain": REGION},
+            "trust": {"root_public_key": parent.trust.root_public_key},
+            "parent": {
+                "controller": parent.controller.id,
+                "addresses": self._federation.addresses("global"),
+            },
+            "log": {"lease_ttl_s": parent.log.lease_ttl_s},
+            "backup": {"encrypt_to": parent.backup.encrypt_to},
+        }
+        values = {
+            "controller": {
+                "keySecret": "keys",
+                "caSecret": "ca",
+                "serverName": SERVER_NAME,
+                "maintenance": maintenance,
+                "settings": settings,
+            },
+            "etcd": {"endpoints": [f"127.0.0.1:{self._etcd_port}"], "tlsSecret": "etcd"},
+        }
+        manifest = subprocess.check_output(
+            [find_program("helm"), "template", REGION, CHART, "--values=-"],
+            input=yaml.safe_dump(values),
+            text=True,
+        )
+        assert ("livenessProbe" in manifest) != maintenance
+        objects = {each["kind"]: each for each in yaml.safe_load_all(manifest)}
+        files = {
+            secret: {file.name: file.read_bytes() for file in (self.directory / secret).iterdir()}
+            for secret in ("keys", "ca", "etcd")
+        }
+        files[f"{REGION}-controller"] = {
+            name: text.encode() for name, text in objects["ConfigMap"]["data"].items()
+        }
+        for pod in self.pods:
+            self._processes.append(pod.start(objects["StatefulSet"], files))
+            if not maintenance:
+                self._processes[-1].wait_for_port(int(pod.addresses[7400].partition(":")[2]))
+
+    def _start_etcd(self) -> None:
+        url = f"https://127.0.0.1:{self._etcd_port}"
+        options = (
+            f"--data-dir=../volumes/etcd --listen-client-urls={url} --advertise-client-urls={url} "
+            f"--listen-peer-urls=http://127.0.0.1:{free_port()} --cert-file=tls.crt --key-file=tls.key"
+        )
+        etcd = self._starter(
+            "etcd", [find_program("etcd"), *options.split()], cwd=self.directory / "etcd"
+        )
+        etcd.wait_for_port(self._etcd_port)
+        self._processes.append(etcd)
+
+    def stop(self) -> None:
+        while self._processes:
+            self._processes.pop().stop()
+
+    def follow_guide(self, section: str, pod: Pod) -> str:
+        """Runs a section's `kubectl` commands for one pod, and returns their output."""
+        output = ""
+        for line in read_commands(f"deploy/automation.md#{section}"):
+            command, _, input_file = line.replace(self.pods[0].name, pod.name).partition(" < ")
+            match shlex.split(command):
+                case ["kubectl", "cp", source, target, "--container", container]:
+                    copy = ["dd", f"of={target.removeprefix(f'{pod.name}:')}"]
+                    pod.execute(container, copy, (self.directory / source).read_bytes())
+                case [
+                    "kubectl",
+                    "exec",
+                    "--stdin",
+                    pod.name,
+                    "--container",
+                    container,
+                    "--",
+                    *words,
+                ]:
+                    stdin = (self._federation.directory / "offline" / input_file).read_bytes()
+                    output += pod.execute(container, words, stdin)
+                case ["kubectl", "exec", pod.name, "--container", container, "--", *words]:
+                    output += pod.execute(container, words)
+                case _:
+                    pytest.fail(f"unsupported command: {line}")
+        return output
+
+
+@pytest.fixture
+def federation(tmp_path: Path) -> Iterator[LocalFederation]:
+    with LocalFederation(tmp_path / "parent", [DomainPlan("global", log="sqlite")]) as running:
+        running.start_all()
+        yield running
+
+
+@pytest.fixture
+def release(federation: LocalFederation, tmp_path: Path, start_process: ProcessStarter) -> Release:
+    """A registered release, whose policy `before` has reached the parent."""
+    release = Release(federation, tmp_path / "first", start_process)
+    Ctl.at(federation, "global")(
+        *("federation", "register-child", REGION, "--parent=global", "--level=regional"),
+        *(f"--public-key={release.public_key}", f"--ca-cert={release.directory}/ca/ca.pem"),
+    )
+    release.start()
+    write_policy(federation, release, "before")
+    return release
+
+
+def write_policy(federation: LocalFederation, release: Release, name: str) -> None:
+    eventually(
+        lambda: release.ctl("create", "policy", f"{REGION}/{name}", f"--config=app:{name}=1")
+    )
+    eventually(lambda: Ctl.at(federation, "global")("get", "policy", f"{REGION}/{name}"))
+
+
+def test_a_stolen_release_is_replaced_while_it_keeps_running(
+    federation: LocalFederation, release: Release, tmp_path: Path, start_process: ProcessStarter
+) -> None:
+    root = Ctl.at(federation, "global")
+    replacement = Release(
+        federation, tmp_path / "second", start_process, f"--generation={int(time.time())}"
+    )
+    [command] = read_commands("deploy/controllers.md#replace-a-registered-child")
+    command = command.replace("PUBLIC_KEY", replacement.public_key)
+    root(*shlex.split(command.replace("ca-region-a", f"{replacement.directory}/ca"))[1:])
+
+    replacement.start()
+
+    write_policy(federation, replacement, "after")
+    replacement.ctl("get", "policy", f"{REGION}/before")
+    eventually(lambda: replacement.ctl("create", "token", REGION, "--user=bob"))
+
+    @eventually
+    def _() -> None:
+        assert "withdrawn CA" in root("get", "attention", "--kind=revoked-caller", "-o", "json").out
+
+
+def test_a_release_is_restored_after_a_ca_rotation_and_every_pod_prints_the_proof(
+    federation: LocalFederation, release: Release
+) -> None:
+    root = Ctl.at(federation, "global")
+    # The rotation finishes only if the pods renew their certificates.
+    for step in ("start", "switch", "finish"):
+        eventually(partial(root, "pki", "rotation", step, REGION))
+    release.ctl("backup", "create", "--out", release.directory / "region-a.backup")
+    federation.processes["global/r1"].stop()
+    release.stop()
+    shutil.rmtree(release.directory / "volumes")
+
+    release.start(maintenance=True)
+    for pod in release.pods:
+        release.follow_guide("restore-a-release", pod)
+    release.start()
+
+    grant = ("create", "token", REGION, "--user=bob")
+    assert "RESTORE_PROOF_REQUIRED" in eventually(lambda: release.ctl(*grant, code=4)).err
+    for pod in release.pods:
+        proof = eventually(partial(release.follow_guide, "print-the-restore-proof", pod))
+        release.ctl(*grant, f"--restore-proof={proof.strip()}")
+    federation.start_controller("global")
+    write_policy(federation, release, "after")
