@@ -28,7 +28,7 @@ IMAGE = (
     "/proc",
     sys.base_prefix,
     sys.prefix,
-    Path(__file__).resolve().parents[3],
+    str(Path(__file__).resolve().parents[3]),
 )
 
 
