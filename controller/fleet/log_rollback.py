@@ -16,8 +16,9 @@ from controller.fleet.state_view import StateView, committed_state, get_authorit
 from federation.events.aspects import LOG_ROLLED_BACK
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Identity, Key, Lane
-from federation.events.incarnations import get_generation_end, is_restored, is_valid_incarnation
+from federation.events.incarnations import is_restored
 from federation.state.dropped_events import MAX_NAME_LENGTH, MAX_TRACKED_EVENTS
+from federation.state.restores import is_valid_restore_record
 from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
 
@@ -77,14 +78,8 @@ def _iter_records(
     A record for a later incarnation would keep that incarnation out of recovery mode.
     """
     for write in state_view.siblings(rollback_record_key(domain, controller)):
-        record, (writer, incarnation) = write.body(), write.origin
-        # A parent copies the incarnation into its own records, so it must not accept an arbitrary string.
-        is_well_formed = not record.incarnation or is_valid_incarnation(record.incarnation)
-        if (
-            is_well_formed
-            and writer == controller
-            and record.incarnation <= get_generation_end(incarnation)
-        ):
+        if is_valid_restore_record(write, controller):
+            record, incarnation = write.body(), write.origin.incarnation
             restrictions = committed_state(state_view).validity.restrictions
             if incarnation <= restrictions.revoked_incarnation(controller):
                 record.key_epoch = min(record.key_epoch, _LAST_SECOND * 1000)

@@ -99,6 +99,8 @@ class StreamRestrictions:
     """The stream revocations and decisions that a replay applies."""
 
     def __init__(self, keys: KeyRing) -> None:
+        #: The domain and ID of each controller that a restored or replaced author has revoked.
+        self.revoked_after_restore: set[tuple[str, str]] = set()
         self._keys = keys
         self._revocations: dict[str, list[_Revocation]] = {}
         self._decisions: dict[StreamId, list[RangeDecision]] = {}
@@ -132,6 +134,8 @@ class StreamRestrictions:
         revocations = self._revocations.setdefault(record.controller, [])
         if entry not in revocations:
             revocations.append(entry)
+        if record.author_incarnation:
+            self.revoked_after_restore.add((record.domain, record.controller))
 
     def add_decision(self, record: facts_pb2.UnappliedBatchDecision) -> StreamId:
         """Adds an accept or discard decision, and returns the stream that it applies to."""
@@ -201,15 +205,6 @@ class StreamRestrictions:
                 and other.incarnation >= revocation.incarnation
                 for other in revocations
             )
-        ]
-
-    def list_deferred_by(self, author: str) -> list[facts_pb2.StreamSealed]:
-        """Returns a controller's deferred revocations, including those whose streams have ended since."""
-        return [
-            revocation.deferred
-            for revocations in self._revocations.values()
-            for revocation in revocations
-            if revocation.deferred is not None and revocation.deferred.deferred_by == author
         ]
 
     def list_deferring_controllers(self, stream: StreamId, is_within: IsWithin) -> list[str]:

@@ -8,7 +8,7 @@ writer then raises the final positions (`federation.writes.key_change`).
 
 from __future__ import annotations
 
-from federation.events.identifiers import Origin
+from federation.events.identifiers import Lane, StreamId
 from federation.events.incarnations import get_restore_time_ms, is_restored
 from federation.state.state import FederationState
 
@@ -17,14 +17,15 @@ RETURN_PERIOD_MS = 30 * 24 * 60 * 60 * 1000
 
 
 def may_child_return(
-    state: FederationState, incarnation: str, origin: Origin, key_id: str, wall_ms: int
+    state: FederationState, incarnation: str, stream: StreamId, key_id: str, wall_ms: int
 ) -> bool:
-    """Returns whether this controller, now in `incarnation`, accepts events of `origin` despite a key's retirement."""
-    keys, controller = state.keys, state.controller
+    """Returns whether this controller, now in `incarnation`, accepts events of `stream` despite a key's retirement."""
+    keys, controller, origin = state.keys, state.controller, stream.origin
     domain = keys.find_domain(controller) or ""
     retire_time_ms = keys.get_retire_time_ms(controller, domain, key_id)
     return (
         retire_time_ms is not None
+        and stream.lane is not Lane.AUDIT  # Children never receive these events.
         and origin.controller == controller
         and origin.incarnation < incarnation
         and origin.incarnation <= keys.list_retiring_incarnations(controller, domain, key_id)[0]

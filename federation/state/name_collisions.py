@@ -2,11 +2,15 @@
 
 Sibling domains cannot see each other's IDs, and creating a resource does not wait for the root, so IDs can collide. The
 controller that detects a collision writes a `NameCollision` record on the losing side. The record does not reveal where
-the winner is. Only its existence matters, so no later write can undo it.
+the winner is.
 
 A domain that loses its own ID or its controller's ID is *declined* on one sync link, and its streams are not replicated
 over that link. The record is stored in the link's child domain, where only the two ends of the link and their upstream
 controllers can write.
+
+A stolen controller can invent a domain collision, for example by declaring an existing zone under another parent. The
+record therefore expires when its writer, or the peer that made the claim, is replaced. A genuine collision is then
+detected again.
 
 `federation.sync.name_claims` detects domain and controller collisions, and `federation.writes.node_chains` detects node
 collisions.
@@ -16,6 +20,7 @@ from __future__ import annotations
 
 from federation.events.aspects import NAME_COLLISION
 from federation.events.identifiers import Key, StreamId
+from federation.events.merge import Siblings
 from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
 
@@ -30,7 +35,31 @@ def collision_key(domain: str, subject: str) -> Key[facts_pb2.NameCollision]:
 
 def find_domains_with_collision(state: FederationState, subject: str) -> tuple[str, ...]:
     """Returns the domains that have a collision record for `subject`, which is "domains/{id}" or "nodes/{id}"."""
-    return state.domains_of_subject.get(f"{COLLECTION}/{subject}", ())
+    domains = state.domains_of_subject.get(f"{COLLECTION}/{subject}", ())
+    if not domains or not subject.startswith("domains/"):
+        return domains
+    return tuple(
+        domain
+        for domain in domains
+        if list_unexpired(state, state.siblings(collision_key(domain, subject)))
+    )
+
+
+def list_unexpired(state: FederationState, records: Siblings) -> Siblings:
+    """Returns a domain's collision records, except those whose writer or source has been replaced."""
+    return tuple(
+        write
+        for write in records
+        if not _is_replaced(state, *write.origin)
+        and not _is_replaced(state, (body := write.body()).source, body.source_generation)
+    )
+
+
+def _is_replaced(state: FederationState, controller: str, incarnation: str) -> bool:
+    revoked = state.validity.restrictions.revoked_incarnation(controller)
+    return "" < incarnation <= revoked and bool(
+        state.keys.list_generations(controller, after=incarnation)
+    )
 
 
 def has_domain_in_scope(state: FederationState, controller: str, domain: str) -> bool:

@@ -139,14 +139,19 @@ class RunApplier:
         reason = check_run(stream, seal, write, keys, tree, verified=run.verified)
         return reason or check_event(stream, write, seal, keys, tree)
 
-    def _check_own_record(self, stream: StreamId, run: ReceivedRun, write: Write) -> str:
+    def _check_own_record(
+        self, stream: StreamId, run: ReceivedRun, write: Write, *, is_certified: bool
+    ) -> str:
         """Returns why a local authority record must wait, or an empty string.
 
         If a revocation has voided its key or its term, it would create a domain that no other controller has.
         """
-        if self.authority.get_record(stream.domain) or not self.keys.find_domain(self.controller):
+        if self.authority.get_record(stream.domain) or not any(self.keys.grants()):
             return ""
-        reason = self._check_declaration(stream, run, write)
+        if is_certified:
+            reason = check_event(stream, write, run.seal, self.keys, self.authority)
+        else:
+            reason = self._check_declaration(stream, run, write)
         return reason if reason in PENDING_REASONS else ""
 
     def _apply_run(
@@ -205,7 +210,7 @@ class RunApplier:
                     if reason and not is_waived:
                         return reason
                 elif write.aspect == AUTHORITY and (
-                    reason := self._check_own_record(stream, run, write)
+                    reason := self._check_own_record(stream, run, write, is_certified=is_certified)
                 ):
                     return reason
                 state.applied += 1

@@ -8,7 +8,7 @@ from federation.events.identifiers import Lane, StreamId
 from federation.rules.keys import KEY_SUPERSEDED
 from federation.rules.restrictions import StreamLimit
 from federation.state.data_policy import OBSERVATIONS, restricting_domain
-from federation.state.name_collisions import is_declined
+from federation.state.name_collisions import find_domains_with_collision, is_declined
 from federation.sync.fork_search import (
     PeerPosition,
     build_peer_position,
@@ -126,8 +126,16 @@ class DivergenceTracker:
             or self._has_completed_revoked_stream()
             or self._has_awaited_key()
             or (tree_changed and self._has_unrecorded_collision)
+            or (tree_changed and self._has_expired_collision())
             or (tree_changed and self._has_new_revocation())
             or (tree_changed and self._has_rejected_valid_events())
+        )
+
+    def _has_expired_collision(self) -> bool:
+        scope = self._scope
+        return any(
+            scope.child_domain not in find_domains_with_collision(self._state, f"domains/{domain}")
+            for domain in scope.declined_domains
         )
 
     def _has_awaited_key(self) -> bool:

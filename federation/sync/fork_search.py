@@ -316,7 +316,7 @@ def compare(
             position: key_id
             for position, key_id in verified_keys.items()
             if _is_former_key(state, position.stream, key_id)
-            and not may_child_return(state, incarnation, position.stream.origin, key_id, wall_ms)
+            and not may_child_return(state, incarnation, position.stream, key_id, wall_ms)
         }
     result.lost_incarnation = max(
         (

@@ -18,7 +18,7 @@ There are three exceptions:
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from federation.events.identifiers import Lane, StreamId
 from federation.rules.authority import AuthorityTable
@@ -41,6 +41,11 @@ class LinkScope:
     peer_role: PeerRole
     peer: str = ""
     peer_domain: str = ""
+    #: The domains whose runs this session or import has declined because of a collision record. They stay declined if
+    #: the record expires, because the peer must first send their declarations again.
+    declined_domains: set[str] = field(default_factory=set)
+    #: The streams that this session or import declines, because their collapsed runs must wait for a recovery.
+    postponed_streams: set[StreamId] = field(default_factory=set)
 
     @property
     def table(self) -> AuthorityTable:

@@ -10,9 +10,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from federation.events.aspects import AUTHORITY, EXISTENCE, KEY_GRANT, NAME_COLLISION
+from federation.events.chain import PRUNED_EVENT
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId, is_valid_id
-from federation.state.name_collisions import COLLECTION, collision_key, is_declined
+from federation.events.incarnations import FIRST_INCARNATION, get_generation
+from federation.events.merge import pick_winner
+from federation.state.name_collisions import COLLECTION, collision_key, is_declined, list_unexpired
+from federation.state.restores import is_catching_up_with_parent
 from federation.state.state import FederationState
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
@@ -36,7 +40,8 @@ def receive_on_link(
 ) -> Receipt:
     """Checks a run from a session or bundle for ID collisions, then passes it to `Proposal.receive`.
 
-    The run is declined if its domain has lost a collision, if its IDs are invalid, or if the child is retired.
+    The run is declined if its domain has lost a collision, if its IDs are invalid, or if the child is retired. A
+    child's collapsed runs are also declined until this controller has recovered from a restore.
 
     Args:
         proposal: Receives the run, or the record of a newly detected collision.
@@ -52,14 +57,18 @@ def receive_on_link(
         run.ClearField("arrivals")
     if _is_unverifiable_return(scope, stream, run):
         return Receipt.KEY_AWAITED
+    if stream in scope.postponed_streams or _must_await_recovery(proposal, scope, stream, run):
+        scope.postponed_streams.add(stream)
+        return Receipt.DECLINED
     if stream.domain == scope.child_domain or stream.domain in scope.ancestors:
         return proposal.receive(scope.peer, run, verification)
     if _has_collision_record(proposal, scope, stream.domain):
+        scope.declined_domains.add(stream.domain)
         return Receipt.DECLINED
     claims = _extract_claims(state, stream, run, verification)
     collision = _find_collision(proposal, scope, stream, claims)
     if collision is not None and collision.controller and _has_controller(state, stream.domain):
-        # A collision record cannot be undone, so a stolen region could disconnect its zones permanently.
+        # A collision record would let a stolen region disconnect its zones.
         proposal.store_evidence(scope.peer, run, CONTROLLER_ID_IN_USE)
         return Receipt.QUARANTINED
     if (
@@ -68,14 +77,42 @@ def receive_on_link(
         and not proposal.signing_blocked
     ):
         collision.time.FromMilliseconds(proposal.wall_ms)
+        if not scope.is_foreign(stream.domain):
+            collision.source = scope.peer
+            collision.source_generation = max(
+                state.keys.list_generations(scope.peer), default=FIRST_INCARNATION
+            )
+        scope.declined_domains.add(stream.domain)
         key = collision_key(scope.child_domain, f"domains/{stream.domain}")
         proposal.write(*key, collision, principal=f"controller:{state.controller}")
-    if collision is not None or is_declined(state, scope.child_domain, stream.domain):
+    if (
+        collision is not None
+        or stream.domain in scope.declined_domains
+        or is_declined(state, scope.child_domain, stream.domain)
+    ):
         return Receipt.DECLINED
     if claims:
         # Apply these claims before checking those of any other peer.
         proposal.close()
     return proposal.receive(scope.peer, run, verification)
+
+
+def _must_await_recovery(
+    proposal: Proposal, scope: LinkScope, stream: StreamId, run: event_pb2.Run
+) -> bool:
+    """Returns whether a child is extending a downstream writer's stream with a collapsed run during a recovery.
+
+    The restore may have lost the writer's revocation. A collapsed run could connect forged events to the chain hash of
+    the genuine ones, which the parent would then never return.
+    """
+    return (
+        scope.peer_role is PeerRole.CHILD
+        # The receiver trims the events that it has, so the rest of the run need not be collapsed.
+        and run.events[-1:] == [PRUNED_EVENT]
+        and run.seal.sequence > proposal.stream_head(stream).received
+        and scope.is_from_downstream(stream)
+        and is_catching_up_with_parent(proposal.state, proposal.identity)
+    )
 
 
 def _is_unverifiable_return(scope: LinkScope, stream: StreamId, run: event_pb2.Run) -> bool:
@@ -103,7 +140,8 @@ def _has_controller(state: FederationState, domain: str) -> bool:
 
 
 def _has_collision_record(proposal: Proposal, scope: LinkScope, domain: str) -> bool:
-    return bool(proposal.siblings(collision_key(scope.child_domain, f"domains/{domain}")))
+    records = proposal.siblings(collision_key(scope.child_domain, f"domains/{domain}"))
+    return bool(records and list_unexpired(proposal.state, records))
 
 
 def _extract_claims(
@@ -186,9 +224,9 @@ def find_pending_withdrawals(
         key = Key(own_domain, subject, NAME_COLLISION)
         _, _, colliding_subject = subject.partition("/")
         kind, _, domain = colliding_subject.partition("/")
-        write = state.winner(key)
-        if kind != "domains" or write is None:
+        if kind != "domains" or not (records := list_unexpired(state, state.siblings(key))):
             continue
+        write = pick_winner(key, records, state.rank)
         existence = state.winner(Key(domain, colliding_subject, EXISTENCE))
         is_deleted = (
             existence is None or not existence.body().exists or domain in state.authority.retired
@@ -196,6 +234,10 @@ def find_pending_withdrawals(
         collision: facts_pb2.NameCollision = write.body()
         if collision.given_up != is_deleted and not collision.declined_parent:
             collision.given_up = is_deleted
+            if write.origin.controller != state.controller:
+                # Otherwise, this copy of a thief's record would outlast the thief's revocation.
+                collision.source = write.origin.controller
+                collision.source_generation = get_generation(write.origin.incarnation)
             updates.append((key, collision))
     return updates
 

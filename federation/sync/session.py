@@ -16,7 +16,8 @@ from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, S
 from federation.errors import InvalidWrite, PeerError
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import stream_from_message
-from federation.events.identifiers import Lane, StreamId
+from federation.events.identifiers import Identity, Lane, StreamId
+from federation.state.restores import is_catching_up_with_parent
 from federation.state.state import FederationState
 from federation.sync.acknowledgement import Acknowledgements
 from federation.sync.child_limits import ChildThrottle
@@ -218,6 +219,12 @@ class SyncSession:
             message = (
                 "received new keys, domains or revocations; reconnecting to compare positions again"
             )
+            return self.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, message)
+        if self.scope.postponed_streams and not is_catching_up_with_parent(
+            self._state,
+            Identity(self._settings.controller, self._settings.domain, self._settings.incarnation),
+        ):
+            message = "the recovery has ended; reconnecting to receive pruned history"
             return self.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, message)
         if tree_changed:
             self._outbox.reposition()

@@ -2,7 +2,7 @@
 
 A run with an unknown key is normally stored until its grant arrives. A stolen region could thus append a run with an
 invented key to the root's stream at a zone, which would then reject the root's next event: the region's revocation. A
-stolen root could do the same to the streams of its replacement. The sender keeps such runs until the key is known.
+stolen parent could do the same to the streams of its replacement. The sender keeps such runs until the key is known.
 """
 
 from __future__ import annotations
@@ -33,9 +33,14 @@ class AncestorKeys:
             return self._admit_from_root(peer, stream, run)
         return (
             state.keys.has_key(writer, run.seal.key_id)
-            or writer == peer
             or writer not in state.authority.list_upstream_controllers(state.controller)
+            or (writer == peer and self._is_generation_known(stream))
         )
+
+    def _is_generation_known(self, stream: StreamId) -> bool:
+        """Returns whether an upstream controller has granted or revoked the stream's generation, or a later one."""
+        controller, incarnation = stream.origin
+        return get_generation(incarnation) <= self._state.keys.get_latest_generation(controller)
 
     def _admit_from_root(self, peer: str, stream: StreamId, run: ReceivedRun) -> bool:
         keys, seal, writer = self._state.keys, run.seal, stream.origin.controller

@@ -20,7 +20,7 @@ from copy import deepcopy
 from federation.events.aspects import KEY_GRANT, REVOCATION_TARGET, STREAM_SEALED
 from federation.events.codec import Write
 from federation.events.identifiers import Identity, Key
-from federation.events.incarnations import choose_generation, get_generation_end
+from federation.events.incarnations import choose_generation, get_generation, get_generation_end
 from federation.events.merge import context_after
 from federation.rules.keys import index_stream_ends
 from federation.state.state import FederationState
@@ -47,39 +47,53 @@ def iter_due_cuts(state: FederationState, *, is_recovering: bool) -> Iterator[St
 
 
 def iter_due_extensions(state: FederationState) -> Iterator[StreamSealed]:
-    """Yields deferred revocations for the key grants that this controller had forgotten when it revoked their owners.
+    """Yields revocations for the key grants that this controller had forgotten when it revoked their owners.
 
     For example, a zone is rebuilt after its region's backup, and the new host is stolen. If the restored region's clock
     is slow, its revocation does not cover the new host's key generation, which its parent then returns.
     """
     restrictions = state.validity.restrictions
-    for revocation in restrictions.list_deferred_by(state.controller):
-        domain, subject = revocation.domain, f"controllers/{revocation.controller}"
-        forgotten_generations = (
-            grant.body().first_incarnation
-            for write in state.siblings(Key(domain, subject, STREAM_SEALED))
-            if write.body() == revocation
-            for grant in state.siblings(Key(domain, subject, KEY_GRANT))
-            if grant.origin.controller == write.origin.controller == state.controller
-            and grant.origin.incarnation < write.origin.incarnation
-        )
-        generation = max(forgotten_generations, default="")
-        is_unrevoked = generation > restrictions.revoked_incarnation(revocation.controller)
-        if is_unrevoked and _list_upstream(state, revocation):
-            extension = deepcopy(revocation)
-            extension.incarnation = get_generation_end(generation)
-            extension.known_generation = ""
-            yield extension
+    for domain, controller in sorted(restrictions.revoked_after_restore):
+        subject = f"controllers/{controller}"
+        for write in state.siblings(Key(domain, subject, STREAM_SEALED)):
+            extension = deepcopy(write.body())
+            decided_in = min(extension.author_incarnation, write.origin.incarnation)
+            forgotten_generations = (
+                generation
+                for grant in state.siblings(Key(domain, subject, KEY_GRANT))
+                if grant.origin.controller == write.origin.controller == state.controller
+                and grant.origin.incarnation < decided_in
+                and (generation := grant.body().first_incarnation)
+                in state.keys.list_generations(controller)
+            )
+            latest = max(forgotten_generations, default="")
+            if (
+                latest > restrictions.revoked_incarnation(controller)
+                and (extension.domain, extension.controller) == (domain, controller)
+                and state.keys.may_serve(controller, domain)
+            ):
+                extension.incarnation = get_generation_end(latest)
+                extension.known_generation = ""
+                yield extension
 
 
 def write_extension(proposal: Proposal, extension: StreamSealed) -> None:
     """Extends a revocation, sparing a replacement that has joined since the restore. Raises `SigningKeyNotActive`."""
     state, controller = proposal.state, extension.controller
-    _write_follow_up(proposal, extension)
     revoked = state.validity.restrictions.revoked_incarnation(controller)
-    for grant in _iter_replacements(state, proposal.identity, extension.domain, controller):
-        if revoked < grant.body().first_incarnation <= extension.incarnation:
-            write_regrant(proposal, grant)
+    replacements = {
+        generation: grant
+        for grant in _iter_replacements(state, proposal.identity, extension.domain, controller)
+        if revoked < (generation := grant.body().first_incarnation) <= extension.incarnation
+    }
+    if not extension.deferred_by:
+        ends = build_cut(state, extension).streams
+        extension.streams.extend(
+            end for end in ends if get_generation(end.incarnation) in replacements
+        )
+    _write_follow_up(proposal, extension)
+    for grant in replacements.values():
+        write_regrant(proposal, grant)
 
 
 def iter_due_regrants(state: FederationState, identity: Identity) -> Iterator[Write[KeyGrant]]:
@@ -88,10 +102,7 @@ def iter_due_regrants(state: FederationState, identity: Identity) -> Iterator[Wr
     That revocation predates the replacement, so it cannot be aimed at it. Any other revocation could be.
     """
     restrictions = state.validity.restrictions
-    revoked = {
-        (each.domain, each.controller) for each in restrictions.list_deferred_by(state.controller)
-    }
-    for domain, controller in sorted(revoked):
+    for domain, controller in sorted(restrictions.revoked_after_restore):
         for grant in _iter_replacements(state, identity, domain, controller):
             generation = grant.body().first_incarnation
             is_forgotten = any(

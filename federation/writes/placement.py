@@ -27,6 +27,7 @@ If the old domain itself has moved, only writes from before that move's cutoff a
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterator
 from functools import partial
 
@@ -131,12 +132,18 @@ def move_node(
         )
     _require_no_id_collision(proposal, subject, old_domain, new_domain)
     domain_move = find_completed_move(proposal.state, old_domain)
+    value_digests: list[bytes] = []
     for aspect in MOVED_ASPECTS:
         old_key = Key(old_domain, subject, aspect)
         siblings = tuple(
             write
             for write in proposal.siblings(old_key)
             if is_before_cutoff(proposal.state, domain_move, write)
+        )
+        value_digests += (
+            _compute_value_digest(write)
+            for write in siblings
+            if not _may_copy_late(proposal.state, write, old_domain, new_domain)
         )
         if aspect == NODE_ASSIGNMENT and assignment is not None:
             proposal.write(
@@ -170,6 +177,7 @@ def move_node(
         moved_from_domain=old_domain,
         chain_id=placement_chain_id(old_domain, old_placement),
         reason=reason,
+        value_digests=value_digests,
     )
     assignments = proposal.siblings(Key(new_domain, subject, NODE_ASSIGNMENT))
     placement.assignment_generation = max(
@@ -426,6 +434,39 @@ def find_lost_arrival(state: FederationState, subject: str) -> Write[facts_pb2.P
     return None
 
 
+def can_repeat_arrival(state: FederationState, move: Write[facts_pb2.Placement]) -> bool:
+    """Returns whether the new domain of a move from `find_lost_arrival` exists, and may get the node's configuration.
+
+    If a rejected late write has replaced a moved value, the node would arrive without either of them.
+    """
+    placement = move.body()
+    old_domain = placement.moved_from_domain
+    return placement.domain in state.authority.records and (
+        _is_site_move(state, old_domain, placement.domain)
+        or all(
+            _may_copy_again(state, value, placement)
+            for aspect in (*filter(is_user_declared, MOVED_ASPECTS), NODE_ASSIGNMENT)
+            for value in state.siblings(Key(old_domain, move.subject, aspect))
+        )
+    )
+
+
+def _may_copy_again(state: FederationState, write: Write, placement: facts_pb2.Placement) -> bool:
+    """Returns whether a value was part of a move, or is a late write that may be copied.
+
+    Only the digest can tell: a restore has lost the order of arrival, and the writer chooses the timestamp.
+    """
+    return _compute_value_digest(write) in placement.value_digests or _may_copy_late(
+        state, write, placement.moved_from_domain, placement.domain
+    )
+
+
+def _compute_value_digest(write: Write) -> bytes:
+    """Identifies a value, even after a fork repair has reappended it."""
+    body = write.body().SerializeToString(deterministic=True)
+    return hashlib.sha256(f"{write.aspect}/{write.stamp}/".encode() + body).digest()[:16]
+
+
 def repeat_arrival(
     proposal: Proposal,
     move: Write[facts_pb2.Placement],
@@ -439,7 +480,6 @@ def repeat_arrival(
     subject, placement = move.subject, move.body()
     old_domain, new_domain = placement.moved_from_domain, placement.domain
     write = partial(proposal.write, principal=move.principal, stamp=move.stamp)
-    domain_move = find_completed_move(proposal.state, old_domain)
     for aspect in MOVED_ASPECTS:
         old_key, new_key = Key(old_domain, subject, aspect), Key(new_domain, subject, aspect)
         # Each lane is recovered separately, so the new domain may have this part of the move.
@@ -451,7 +491,7 @@ def repeat_arrival(
         siblings = tuple(
             value
             for value in proposal.siblings(old_key)
-            if is_before_cutoff(proposal.state, domain_move, value)
+            if _may_copy_again(proposal.state, value, placement)
         )
         context = context_after(proposal.siblings(new_key))
         for sibling in siblings:
@@ -466,9 +506,9 @@ def repeat_arrival(
 
 
 def undo_move(proposal: Proposal, move: Write[facts_pb2.Placement]) -> None:
-    """Returns a node to its old domain, because the new domain of a move from `find_lost_arrival` was lost entirely.
+    """Returns a node to its old domain, because a move from `find_lost_arrival` cannot be repeated.
 
-    The node gets its old epoch. If the new domain is recovered after all, `finish_partial_moves` completes the move.
+    The node gets its old epoch. If the lost events return after all, `finish_partial_moves` completes the move.
     """
     moved = move.body()
     placement = facts_pb2.Placement(
@@ -476,7 +516,7 @@ def undo_move(proposal: Proposal, move: Write[facts_pb2.Placement]) -> None:
         epoch=moved.epoch - 1,
         moved_from_domain=moved.domain,
         chain_id=moved.chain_id,
-        reason=f"domain {moved.domain} was lost in a restore",
+        reason=f"the move to domain {moved.domain} was lost in a restore",
     )
     placement.time.FromMilliseconds(proposal.wall_ms)
     principal = f"controller:{proposal.identity.controller}"

@@ -61,8 +61,8 @@ class Receipt(enum.Enum):
     NO_SPACE = "NO_SPACE"
     #: The receiver's or an ancestor's events arrived before the grant of their signing key. Nothing was stored.
     KEY_AWAITED = "KEY_AWAITED"
-    #: The run's domain lost an ID collision (see `federation.sync.name_claims`). Nothing was stored, and the run must
-    #: not be acknowledged.
+    #: The run's domain lost an ID collision, or the run must wait for a recovery (see `federation.sync.name_claims`).
+    #: Nothing was stored, and the run must not be acknowledged.
     DECLINED = "DECLINED"
 
 
@@ -162,7 +162,7 @@ def check_received_run(
         rejection_reason = KEY_SUPERSEDED
     is_returned = rejection_reason == KEY_SUPERSEDED and (
         _may_outlive_retirement(peer, stream, run.seal.key_id, state)
-        or may_child_return(state, writer.incarnation, stream.origin, run.seal.key_id, wall_ms)
+        or may_child_return(state, writer.incarnation, stream, run.seal.key_id, wall_ms)
     )
     if rejection_reason and not is_returned:
         return RunDecision(Receipt.QUARANTINED, run, rejection_reason)

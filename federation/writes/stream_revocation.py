@@ -158,6 +158,7 @@ def build_cut(state: FederationState, deferred: facts_pb2.StreamSealed) -> facts
     }
     cut = build_revocation(state, controller, domain, positions, deferred.reason or "unknown")
     cut.incarnation, cut.known_generation = deferred.incarnation, deferred.known_generation
+    cut.author_incarnation = deferred.author_incarnation
     return cut
 
 
@@ -188,6 +189,8 @@ def build_revocation(
         incarnation=last_incarnation(state, controller),
         reason=reason,
     )
+    if (own_incarnation := state.get_own_incarnation()) != FIRST_INCARNATION:
+        revocation.author_incarnation = own_incarnation
     if (known := _get_known_generation(state, controller)) < get_generation(revocation.incarnation):
         revocation.known_generation = known
     for stream, (last_sequence, chain_hash) in sorted(positions.items()):

@@ -150,6 +150,15 @@ def _iter_actions(fleet: Fleet) -> Iterator[Action]:
                     case [_, _, "retire", domain, *_]:
                         yield f"retires {domain}", each, partial(retire, domain=domain)
     yield from _rebuild_moved_sites(fleet)
+    # A dismissed controller cannot catch up with its parent, which leaves only its item's other remedy.
+    for each in fleet.controllers:
+        if (
+            each.is_dismissed
+            and each.leader is not None
+            and not each.leader.proposal().signing_blocked
+            and recovery.PREVIEW_COMMAND in _list_next_steps(check_recovery_mode, each, each.domain)
+        ):
+            yield "confirms the membership", each, confirm_membership
 
 
 def _rebuild_moved_sites(fleet: Fleet) -> Iterator[Action]:

@@ -300,16 +300,28 @@ def _apply(scope: LinkScope, runs: list[event_pb2.Run]) -> Generator[list[Decide
     def receive(run: event_pb2.Run) -> Decide:
         return lambda p: (stream_from_message(run.stream), receive_on_link(p, scope, run))
 
-    proposals = [
-        receive(run)
-        for run in runs
-        if run.seal.sequence > scope.state.received(stream_from_message(run.stream))
-        or not scope.is_unambiguous(run.stream.domain)
-    ]
-    for stream, receipt in (yield proposals) if proposals else ():
-        if receipt in (Receipt.GAP, Receipt.NO_SPACE, Receipt.KEY_AWAITED):
-            return f"the import stopped at {stream}: {receipt.value}"
-    return ""
+    def count_upstream_keys() -> int:
+        writers = {scope.own_controller, *scope.table.controllers_on_path(scope.own_domain)}
+        return sum(map(scope.state.keys.count_keys, writers))
+
+    # A key's grant can follow the runs that need it, so the bundle is read again for as long as it brings new keys.
+    while True:
+        key_count, awaiting_keys = count_upstream_keys(), set[StreamId]()
+        proposals = [
+            receive(run)
+            for run in runs
+            if run.seal.sequence > scope.state.received(stream_from_message(run.stream))
+            or not scope.is_unambiguous(run.stream.domain)
+        ]
+        for stream, receipt in (yield proposals) if proposals else ():
+            if receipt is Receipt.KEY_AWAITED:
+                awaiting_keys.add(stream)
+            elif receipt in (Receipt.GAP, Receipt.NO_SPACE) and stream not in awaiting_keys:
+                return f"the import stopped at {stream}: {receipt.value}"
+        if not awaiting_keys:
+            return ""
+        if count_upstream_keys() == key_count:
+            return f"the import stopped at {min(awaiting_keys)}: {Receipt.KEY_AWAITED.value}"
 
 
 def _scope(at: Replica, peer: Controller) -> LinkScope:

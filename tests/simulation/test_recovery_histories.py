@@ -10,6 +10,7 @@ import pytest
 from controller.fleet.recovery import is_recovering
 from controller.fleet.state_view import find_node_placement
 from federation.events.aspects import (
+    AUTHORITY,
     EXISTENCE,
     KEY_GRANT,
     NODE_SPEC,
@@ -19,6 +20,7 @@ from federation.events.aspects import (
 )
 from federation.events.identifiers import Key
 from federation.rules.restrictions import StreamLimit
+from federation.state.name_collisions import collision_key, is_declined
 from federation.state.retirement import retirement_key
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.placement import move_node
@@ -522,3 +524,85 @@ def test_a_zone_recovers_its_declaration_from_a_stream_that_a_thief_has_forked()
     story.recover()
 
     assert key.read(leader_of(zone).state) == genuine
+
+
+def test_a_domain_that_was_declared_with_a_voided_planned_key_can_be_created_again() -> None:
+    story = Story()
+    root, region, zone = story.fleet.controllers
+    story.submit(region, partial(grant_key, child=zone))
+    story.declare(zone, "lab", zone.domain)
+    story.replace(root, region, voids_all=True)
+    story.recover()
+    assert leader_of(zone).state.authority.get_record("lab") is None
+
+    story.declare(zone, "lab", zone.domain)
+    story.recover()
+
+    assert EXISTENCE.read(leader_of(root).state, "lab", "domains/lab")
+
+
+@pytest.mark.parametrize("air_gapped", [(), (1, 2)])
+@pytest.mark.parametrize("claim", ["parent", "parent at the zone", "controller", "record"])
+def test_an_invented_id_collision_ends_with_the_replacement(
+    claim: str, air_gapped: tuple[int, ...]
+) -> None:
+    story = Story(*air_gapped)
+    root, region, zone = story.fleet.controllers
+    story.declare(zone, "rack", zone.domain)
+    victim, link = (root, region) if claim in ("parent", "controller") else (zone, zone)
+    if claim == "controller":
+        grant = facts_pb2.KeyGrant(controller=root.name, domain="rack")
+        story.forge(region, victim, Key("rack", f"controllers/{root.name}", KEY_GRANT), grant)
+    elif claim == "record":
+        story.disconnect(zone)
+        collision = facts_pb2.NameCollision(given_up=True)
+        story.forge(region, victim, collision_key(zone.domain, "domains/rack"), collision)
+    else:
+        record = authority_pb2.AuthorityRecord(domain="rack", parent=region.domain)
+        story.forge(region, victim, Key("rack", "domains/rack", AUTHORITY), record)
+    assert is_declined(leader_of(victim).state, link.domain, "rack")
+    spec = node_pb2.NodeSpec(display_name="during the theft")
+    story.submit(zone, lambda p: p.write("rack", NODE, NODE_SPEC, spec, principal=PRINCIPAL))
+
+    story.replace(root, region)
+    story.reconnect(zone)
+    story.wait()
+
+    assert story.list_names(root, "rack") == {"during the theft"}
+
+
+@pytest.mark.parametrize("air_gapped", [(), (1,)])
+def test_a_genuine_id_collision_outlasts_a_replacement(air_gapped: tuple[int, ...]) -> None:
+    story = Story(*air_gapped)
+    root, region, zone = story.fleet.controllers
+    story.disconnect(region)
+    story.declare(zone, "rack", zone.domain)
+    story.declare(root, "rack", region.domain)
+    story.reconnect(region)
+    spec = node_pb2.NodeSpec(display_name="of the root")
+    story.submit(root, lambda p: p.write("rack", NODE, NODE_SPEC, spec, principal=PRINCIPAL))
+
+    story.replace(root, region)
+    story.recover()
+
+    assert is_declined(leader_of(root).state, region.domain, "rack")
+    assert not story.list_names(region, "rack")
+
+
+@pytest.mark.parametrize("air_gapped", [(), (2,)])
+def test_a_childs_pruned_history_arrives_after_the_recovery(air_gapped: tuple[int, ...]) -> None:
+    story = Story(*air_gapped)
+    region, zone, backups = story.region, story.zone, story.fleet.backups
+    story.disconnect(region, zone)
+    for name in ("pruned", "kept"):
+        story.rename_node(zone, name)
+    state = leader_of(zone).state
+    Retention(story.fleet).shorten(zone, state, 0, state.next_offset, lambda *_: True)
+    backups.restore(region, backups.take(region), is_announced=True)
+    story.reconnect(zone)
+    assert not story.list_names(region, zone.domain)
+
+    story.reconnect(region)
+
+    assert story.list_names(story.root, zone.domain) == {"kept"}
+    story.recover()

@@ -27,7 +27,13 @@ from controller.fleet.desired.effective import PolicyAtRevision
 from controller.fleet.domain_rules import path_to
 from controller.fleet.revisions.history import histories_on_path
 from controller.fleet.state_view import StateView, exists
-from federation.writes.placement import find_lost_arrival, move_node, repeat_arrival, undo_move
+from federation.writes.placement import (
+    can_repeat_arrival,
+    find_lost_arrival,
+    move_node,
+    repeat_arrival,
+    undo_move,
+)
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 
@@ -97,11 +103,11 @@ def move_assigned_node(
 def repeat_lost_arrival(proposal: Proposal, subject: str) -> None:
     """Drafts the lost half of a node's move, together with its new pins, if `find_lost_arrival` finds one.
 
-    If the new domain was lost too, the move is undone instead.
+    If the new domain or a moved value was lost too, the move is undone instead.
     """
     if (move := find_lost_arrival(proposal.state, subject)) is not None:
         placement = move.body()
-        if placement.domain in proposal.state.authority.records:
+        if can_repeat_arrival(proposal.state, move):
             assignment = _get_assignment_after_move(
                 proposal, subject, placement.moved_from_domain, placement.domain
             )

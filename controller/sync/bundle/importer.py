@@ -525,7 +525,7 @@ class BundleImporter:
                 raise _build_interrupted_error()
             if all(is_stream_full(self._state, stream) for stream in self._full_streams):
                 if not self._streams_awaiting_keys:
-                    result.rejected_batches += len(self._full_streams)
+                    result.rejected_batches += len(self._full_streams | scope.postponed_streams)
                     return
                 if self._count_upstream_keys(scope) == key_count:
                     raise _build_interrupted_error()

@@ -383,3 +383,39 @@ def test_a_slow_clock_does_not_revoke_a_replacement(
         zone.write_policy(ZONE, "rebuilt")
         region.receive_from(zone)
         assert version(region.state) == "rebuilt"
+
+
+@pytest.mark.parametrize("case", ["at the root", "after the cut", "not deferred"])
+def test_a_slow_clock_leaves_no_forgotten_generation_unrevoked(tree: Tree, case: str) -> None:
+    parent, child = (tree.root, tree.region) if case == "at the root" else (tree.region, tree.zone)
+    backup, key = len(parent.commits), POLICY._replace(domain=child.identity.domain)
+    stolen, lost_runs = replace(parent, child), runs_of(parent)
+    parent.now_ms -= HOUR_MS
+    restore(parent, backup)
+    child.signer = replace(parent, child, is_recovering=case != "not deferred")
+    if case == "after the cut":
+        parent.submit(confirm_membership)
+    child.receive_from(parent)
+    child.go_on()
+    child.write_policy(key.domain, "rebuilt")
+    parent.receive_from(child)
+
+    for run in lost_runs:
+        parent.receive("a peer", run)
+    reconcile(parent)
+
+    assert [is_revoked(parent, child, each) for each in (stolen, child.signer)] == [True, False]
+    assert version(parent.state, key) == "rebuilt"
+    assert not recovery.has_due_records(parent.state, parent.identity)
+
+
+def test_a_cut_after_a_second_restore_spares_the_replacement(tree: Tree) -> None:
+    region = tree.region
+    restore(region, len(region.commits))
+    key = replace(region, tree.zone, is_recovering=True)
+    restore(region, len(region.commits))
+
+    region.submit(confirm_membership)
+    reconcile(region)
+
+    assert not is_revoked(region, tree.zone, key)

@@ -15,7 +15,7 @@ from federation.events.chain import chain_start, extend_chain, seal
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId
 from federation.rules.keys import KEY_SUPERSEDED
-from federation.state.late_returns import RETURN_PERIOD_MS
+from federation.state.late_returns import RETURN_PERIOD_MS, may_child_return
 from federation.sync.fork_search import PeerPosition, compare
 from federation.writes.key_change import needs_new_incarnation
 from federation.writes.proposal import Proposal
@@ -438,3 +438,16 @@ def test_replay_ends_if_a_revocation_contradicts_the_stream_of_a_retirement(
     root.expel(region.name, {stream_from_message(last.stream): (last.seal.sequence, bytes(32))})
 
     assert root.replayed().winner(POLICY) is None
+
+
+def test_a_child_cannot_return_audit_entries_under_a_retired_key(
+    root: MemoryController, region: MemoryController
+) -> None:
+    origin, key_id = region.identity.origin, region.signer.key_id
+    region.go_on_after("1")
+    region.change_key(root)
+
+    for lane in (Lane.CONTROL, Lane.AUDIT):
+        stream, incarnation = StreamId("region-a", origin, lane), region.identity.incarnation
+        is_accepted = may_child_return(region.state, incarnation, stream, key_id, region.now_ms)
+        assert is_accepted == (lane is Lane.CONTROL)

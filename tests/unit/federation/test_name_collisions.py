@@ -148,6 +148,20 @@ def test_two_claims_are_not_decided_in_one_commit(
     )
 
 
+def test_collision_is_recorded_although_its_first_proposal_was_discarded(
+    root: MemoryController, a: MemoryController, b: MemoryController
+) -> None:
+    root.declare("staging", "b")
+    a.declare("staging", "a")
+    scope = LinkScope(root.state, ROOT, root.name, PeerRole.CHILD, a.name, "a")
+    receive = partial(receive_on_link, scope=scope, run=own_runs(a)[0])
+    receive(Proposal(root.state, root.identity, root.clock, root.signer, root.now_ms))
+
+    root.submit(receive)
+
+    assert is_declined(root.state, "a", "staging")
+
+
 def test_already_stored_losing_claim_is_not_forwarded(
     root: MemoryController, a: MemoryController, b: MemoryController
 ) -> None:

@@ -2,8 +2,10 @@ from __future__ import annotations
 
 import pytest
 
+from controller.fleet.assignment.membership import repeat_lost_arrival
+from controller.fleet.state_view import find_node_placement
 from federation.errors import NotFound
-from federation.events.aspects import DESIRED_STATE, EXISTENCE, PLACEMENT
+from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, EXISTENCE, PLACEMENT
 from federation.events.clock import MAX_AHEAD_MS, hlc_to_ms
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
@@ -417,3 +419,29 @@ def test_a_zone_can_move_a_node_that_has_returned_to_it() -> None:
     fleet.root.receive_from(fleet.old)
 
     assert list_homes(fleet.root) == list_homes(fleet.old) == ["hall"]
+
+
+@pytest.mark.parametrize("is_reconfigured", [False, True])
+def test_a_repeated_arrival_copies_no_late_write_of_the_old_zone(is_reconfigured: bool) -> None:
+    fleet = Fleet()
+    root, backup = fleet.root, len(fleet.root.commits)
+    root.now_ms += 60_000  # The zone's writes appear to predate the move.
+    fleet.move()
+    [departure] = (run for run in root.commits[-1].runs if run.stream.domain == OLD)
+    fleet.old.submit(
+        lambda p: p.write(OLD, NODE, ACTUAL_STATE, node_pb2.ActualState(), principal="")
+    )
+    if is_reconfigured:
+        set_version(fleet.old, "forged")
+    root.set_back(backup)
+    root.go_on_after("1")
+    root.receive_from(fleet.old)
+    root.receive(fleet.old.name, departure)
+
+    root.submit(lambda p: repeat_lost_arrival(p, NODE))
+
+    placement = find_node_placement(root.state, NODE)
+    assert placement is not None
+    assert placement.domain == (OLD if is_reconfigured else NEW)
+    assert versions(root, NEW) == (set() if is_reconfigured else {"v1"})
+    assert not root.state.siblings(Key(NEW, NODE, ACTUAL_STATE))

@@ -6,6 +6,8 @@ from unittest import mock
 
 import pytest
 
+from controller.pki.signing import Ed25519Signer
+from federation.events.aspects import POLICY
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import Identity
 from federation.sync.divergence import DivergenceTracker
@@ -60,3 +62,20 @@ def test_revoked_key_starts_no_stream_in_the_new_generation(domain: str) -> None
     receipt = root.submit(lambda p: p.receive(stolen.name, stolen.commits[-1].runs[0]))
 
     assert receipt is Receipt.QUARANTINED
+
+
+def test_invented_key_occupies_no_stream_of_the_replacement_at_an_uninformed_zone() -> None:
+    root = root_controller()
+    stolen = controller_below(root, "region-control", "region")
+    zone = controller_below(stolen, "zone-control", "zone")
+    root.receive_from(stolen)
+    region = replace(root, stolen)
+    stolen.identity, stolen.signer = region.identity, Ed25519Signer.generate()
+    with mock.patch("federation.writes.proposal.blocked_reason", return_value=""):
+        stolen.write_policy("region", "forged")
+    zone.submit(lambda p: p.receive(stolen.name, stolen.commits[-1].runs[0]))
+
+    genuine = region.write_policy("region", "genuine")
+    zone.receive_from(region)
+
+    assert POLICY.read(zone.state, "region", genuine.subject) == genuine.body()

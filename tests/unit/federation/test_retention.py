@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
 from functools import partial
 
 import pytest
@@ -17,6 +18,7 @@ from federation.sync.bundle_forks import BundleForkDetector
 from federation.sync.bundles import stream_positions
 from federation.sync.fork_search import PeerPosition, has_position, read_run, read_seal
 from federation.sync.link_scope import LinkScope
+from federation.sync.name_claims import receive_on_link
 from federation.sync.settings import PeerRole
 from federation.writes import pruned_values
 from federation.writes.receipt import EVENTS_REMOVED, Receipt
@@ -387,3 +389,37 @@ def test_without_a_revocation_only_the_writer_copies_a_value_and_only_once(
     root.receive_from(region)
 
     assert [recover_pruned_values(each) for each in (root, region, region)] == [0, 1, 0]
+
+
+@pytest.mark.parametrize("overlaps", [False, True])
+def test_a_collapsed_run_cannot_hide_a_forgery_from_a_restored_parent(
+    root: MemoryController, region: MemoryController, overlaps: bool
+) -> None:
+    region.receive_from(root)
+    zone = controller_below(region, "zone-control", "zone")
+    report(zone, "v1")
+    region.receive_from(zone)
+    backup, stolen_commits = len(region.commits), zone.commits[:]
+    for version in ("v2", "v3"):
+        report(zone, version)
+    region.receive_from(zone)
+    region.expel(zone.name)
+    root.receive_from(region)
+    collapsed = deepcopy(zone.commits[-1].runs[0])
+    collapsed.events[0] = PRUNED_EVENT
+    zone.commits = stolen_commits
+    zone.state = zone.replayed()
+    forged = report(zone, "forged")
+    if overlaps:
+        collapsed.first_sequence -= 1
+        collapsed.events.insert(0, forged.raw)
+    region.set_back(backup)
+    region.go_on_after("1")
+    scope = LinkScope(region.state, "region-a", region.name, PeerRole.CHILD, zone.name, "zone")
+    for run in (zone.commits[-1].runs[0], collapsed):
+        region.submit(partial(receive_on_link, scope=scope, run=run))
+
+    below, _ = connected(region, root)
+
+    assert below.comparison is not None
+    assert below.comparison.local_truncations[reports_of(zone)].sequence == 1

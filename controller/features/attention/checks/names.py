@@ -12,7 +12,6 @@ from controller.fleet.state_view import (
     committed_state,
     exists,
     find_node_placement,
-    get_authority_table,
     is_retired,
 )
 from federation.events import aspects
@@ -46,11 +45,15 @@ class NameCollisionTracker(Tracker):
             subject = key.subject.removeprefix(f"{COLLECTION}/")
             for domain in find_domains_with_collision(committed_state(self.state_view), subject):
                 yield f"{domain}/{subject}"
+        if applied.select_keys(aspects.KEY_GRANT, aspects.GENESIS):
+            # A replacement can make collision records expire.
+            yield from self.all_sources()
 
     def all_sources(self) -> Iterator[str]:
         """Yields "{domain}/{subject}" for every recorded ID collision."""
-        for domain in list(get_authority_table(self.state_view).records):
-            for subject in committed_state(self.state_view).iter_subjects(domain, COLLECTION):
+        state = committed_state(self.state_view)
+        for domain, subject in state.iter_subjects_in_all_domains(COLLECTION):
+            if domain in state.authority.records:
                 yield f"{domain}/{subject.partition('/')[2]}"
 
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
