@@ -37,6 +37,17 @@ def iter_originals(state: FederationState, write: Write) -> Iterator[tuple[Strea
         copy = next((value for value in values if value.dot == dot), None)
 
 
+def iter_writers(state: FederationState, write: Write) -> Iterator[str]:
+    """Yields the controllers that signed `write` or its originals, including those of a recovered pruned value."""
+    yield write.origin.controller
+    yield from write.event().recovered_from
+    for stream, sequence in iter_originals(state, write):
+        yield stream.origin.controller
+        for value in state.siblings(Key(stream.domain, write.subject, write.aspect)):
+            if value.dot == (stream.origin, sequence):
+                yield from value.event().recovered_from
+
+
 def may_have_copies(state: FederationState, domain: str, subject: str) -> bool:
     """Returns whether a subject is a node that has moved, or another resource of a moved site. Reads only indexes."""
     if subject.startswith("nodes/"):

@@ -40,7 +40,7 @@ from federation.events.codec import Write, dot_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.events.merge import Siblings, context_after
 from federation.rules.authority import AuthorityTable
-from federation.state.copies import is_user_declared, iter_originals
+from federation.state.copies import is_user_declared, iter_writers
 from federation.state.moves import (
     find_completed_move,
     is_before_cutoff,
@@ -273,11 +273,9 @@ def _may_copy_late(state: FederationState, write: Write, old_domain: str, new_do
     """
     if not is_before_cutoff(state, find_completed_move(state, old_domain), write):
         return False
-    origins = (write.origin, *(stream.origin for stream, _ in iter_originals(state, write)))
     return _is_site_move(state, old_domain, new_domain) or all(
-        origin.controller == state.controller
-        or has_domain_in_scope(state, origin.controller, new_domain)
-        for origin in origins
+        writer == state.controller or has_domain_in_scope(state, writer, new_domain)
+        for writer in iter_writers(state, write)
     )
 
 

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from controller.pki.signing import Ed25519Signer
-from federation.events.aspects import ACTUAL_STATE, PRUNED_VALUE_REQUEST
+from federation.events.aspects import ACTUAL_STATE, PLACEMENT, PRUNED_VALUE_REQUEST
 from federation.events.chain import PRUNED_EVENT, build_placeholder, matches_seal
 from federation.events.codec import Write, dot_to_message, stream_from_message
 from federation.events.identifiers import Dot, Key, Lane, StreamId
@@ -21,6 +21,7 @@ from federation.sync.link_scope import LinkScope
 from federation.sync.name_claims import receive_on_link
 from federation.sync.settings import PeerRole
 from federation.writes import pruned_values
+from federation.writes.placement import find_late_writes, move_node
 from federation.writes.receipt import EVENTS_REMOVED, Receipt
 from federation.writes.repair import adopt, truncate
 from souverix.internal.v1 import event_pb2
@@ -352,6 +353,26 @@ def test_a_pruned_value_returns_when_its_successors_are_voided(
     [value] = region.state.siblings(Key("region-a", "nodes/n1", ACTUAL_STATE))
     assert (value.body(), value.stamp) == (valid.body(), valid.stamp)
     assert recover_pruned_values(region) == recover_pruned_values(root) == 0
+
+
+def test_a_recovered_value_does_not_follow_a_node_out_of_its_writers_subtree(
+    root: MemoryController, region: MemoryController
+) -> None:
+    placement = PLACEMENT.message(domain="region-a", epoch=1)
+    root.submit(lambda p: p.write("region-a", "nodes/n1", PLACEMENT, placement, principal=""))
+    root.submit(lambda p: move_node(p, "nodes/n1", "region-a", root.identity.domain, principal=""))
+    late = report(region, "late")
+    root.receive_from(region)
+    root.expel(region.name)
+    request = event_pb2.PrunedValueRequest(
+        subject=late.subject, aspect=late.aspect, wanted=[dot_to_message(late.dot)]
+    )
+    key = Key("region-a", "pruned-values/x", PRUNED_VALUE_REQUEST)
+    root.submit(lambda p: p.write(*key, request, principal=""))
+
+    assert recover_pruned_values(root) == 1
+
+    assert not find_late_writes(root.state, root.name, "nodes/n1")
 
 
 def test_a_compromised_controller_cannot_have_its_writes_copied(
