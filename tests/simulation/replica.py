@@ -440,6 +440,8 @@ class Replica:
             ):
                 continue  # The stream has really forked, and its revocation names the other version.
             history = self.controller.fleet.history
+            if reason == "CHAIN_MISMATCH" and stream in history.theft.altered_streams:
+                continue  # The altered run is kept as evidence, which does not block its stream.
             if reason == "KEY_SUPERSEDED" and (
                 stream in history.forged or stream.origin.controller in history.forgetful
             ):

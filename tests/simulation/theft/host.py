@@ -116,6 +116,7 @@ class StolenHost(Controller):
             placeholders = (PRUNED_EVENT, build_placeholder(run.events[0]))
             altered.events[0] = self.fleet.world.chance.choice(placeholders)
             altered.events[-1] = event.SerializeToString()
+        self.fleet.history.theft.altered_streams.update(runs)
         return list(runs.values())
 
 

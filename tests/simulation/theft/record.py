@@ -35,6 +35,8 @@ class TheftRecord:
     subtree: set[str] = field(default_factory=set)
     #: The streams in which the thief has signed events.
     streams: set[StreamId] = field(default_factory=set)
+    #: The streams of other writers in which the thief has altered a run.
+    altered_streams: set[StreamId] = field(default_factory=set)
     #: For each revocation, by its unique reason: the principals of the thief's writes that may stay valid.
     kept: dict[str, set[str]] = field(default_factory=dict)
 
