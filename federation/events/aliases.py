@@ -51,7 +51,7 @@ def protect(context: CausalContext, dot: Dot, known: CausalContext, wall_ms: int
     Args:
         context: The writes that the new write supersedes.
         dot: The new write's origin and sequence number.
-        known: The union of the key's current values and their contexts.
+        known: The dots of the key's current values, and of all contexts that still apply to the key.
         wall_ms: The current time, which makes a new alias harder to predict.
     """
     origin, sequence = dot

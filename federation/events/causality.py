@@ -29,6 +29,14 @@ def has_seen(context: CausalContext, origin: Origin, sequence: int) -> bool:
     return False
 
 
+def includes(context: CausalContext, other: CausalContext) -> bool:
+    """Returns whether `context` covers every event that `other` covers."""
+    sequences = dict(
+        reversed(context)
+    )  # Like `has_seen`, use the first entry of a repeated origin.
+    return all(sequence <= sequences.get(origin, 0) for origin, sequence in other)
+
+
 def join(events: Iterable[tuple[CausalContext, Dot]]) -> CausalContext:
     """Returns the causal context of a write that follows all the given events.
 

@@ -14,6 +14,7 @@ from typing import Protocol
 from zlib import crc32
 
 from federation.events.aspects import AUDIT, DECLARED
+from federation.events.causality import includes
 from federation.events.codec import Write
 from federation.events.identifiers import StreamId, as_key
 from federation.events.merge import Siblings, merge
@@ -23,6 +24,7 @@ from federation.rules.validity import ValidityChecker
 from federation.state.applied import TRANSITION_ASPECTS, AppliedCommit, AuditItem, as_audit_item
 from federation.state.deletions import is_deleted
 from federation.state.digests import Section, StateDigests
+from federation.state.orphaned_contexts import OrphanedContexts
 from federation.state.preempted_writes import PreemptedWrites
 from federation.state.requests import IdempotencyCache
 from federation.state.table import SubjectTable
@@ -36,6 +38,7 @@ class MergeTarget(Protocol):
 
     controller: str
     preempted_writes: PreemptedWrites
+    orphaned_contexts: OrphanedContexts
     table: SubjectTable
     digests: StateDigests
     streams: dict[StreamId, StreamState]
@@ -68,6 +71,7 @@ def merge_fast_path(
     sums = state.digests.sections[Section(domain, lane)].values
     term, last_applied = state.authority.get_term(domain), state.streams[stream].applied
     get_aspects, changed_keys = state.table.mutable_aspects, applied_commit.keys
+    orphaned_contexts = state.orphaned_contexts
     values: Siblings
     for write in writes:
         (
@@ -105,6 +109,22 @@ def merge_fast_path(
                 yield write
                 continue
             [replaced] = previous
+            context = replaced.context
+            # Nearly always, the replaced write cites only its predecessor in its own stream.
+            is_inherited = (
+                not context
+                or (
+                    len(context) == 1
+                    and context[0][1] < replaced.sequence
+                    and context[0][0] == replaced.origin
+                )
+                or includes(write.context, context)
+            )
+            if not is_inherited or (
+                orphaned_contexts and as_key((domain, subject, aspect)) in orphaned_contexts
+            ):
+                yield write
+                continue
             if replaced.origin == origin:
                 is_reported = replaced.sequence > last_applied
             elif replaced.origin.controller == state.controller:

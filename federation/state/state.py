@@ -76,6 +76,7 @@ from federation.state.deletions import find_lost_values, is_deleted
 from federation.state.digests import RANKING_ASPECTS, Section, StateDigests
 from federation.state.dropped_events import DroppedEvents
 from federation.state.fast_path import merge_fast_path
+from federation.state.orphaned_contexts import OrphanedContexts
 from federation.state.preempted_writes import PreemptedWrites, is_cited
 from federation.state.requests import IdempotencyCache
 from federation.state.run_applier import MergeFunctions, RunApplier
@@ -141,6 +142,7 @@ class FederationState:
         #: Local events that a fork repair dropped and that must be reappended.
         self.reappend_queue = ReappendQueue()
         self.preempted_writes = PreemptedWrites()
+        self.orphaned_contexts = OrphanedContexts()
         self.dropped = DroppedEvents()
         self.voided = VoidedEvents(self.table, self.streams)
         #: For each domain, the timestamp of the authority record that started the master-of-record's tenure.
@@ -515,10 +517,13 @@ class FederationState:
             aspects[aspect] = (write,)
         else:
             siblings = merge(previous, write)
+            siblings = self.orphaned_contexts.complete_merge(key, previous, write, siblings)
             self._find_wrongly_superseded(stream, key, (*previous, write), siblings)
             if siblings is previous:
                 self._handle_superseded_write(stream, key, write, previous, applied_commit)
                 return
+            if siblings[-1] is not write:
+                self.conflicts.record_superseded(key, write)
             aspects[aspect] = siblings
             if len(previous) > 1 or len(siblings) > 1:
                 self.conflicts.record_concurrent(key, conflicting_writes(key, siblings, self.rank))

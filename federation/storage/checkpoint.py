@@ -79,6 +79,8 @@ class CheckpointRecorder:
         self._lost_changes: set[tuple[str, str]] = set()
         self._dropped_events_version = 0
         self._voided_events_version = 0
+        self._orphaned_contexts_version = 0
+        self._has_preempted_writes = False
         self._stored_request_count = 0
         self._requests_dropped = 0
         self._stored_audit_count = 0
@@ -109,6 +111,7 @@ class CheckpointRecorder:
             if stream_state.waiting
         }
         self._blocked = frozenset(state.blocked)
+        self._has_preempted_writes = bool(state.preempted_writes)
         self._authority_changed = self._evidence_changed = False
         self._timestamp_caps = _encode_timestamp_caps(state)
         self._stored_offset_count = len(state.control_offsets)
@@ -122,6 +125,7 @@ class CheckpointRecorder:
         self._lost_changes = set(state.lost_changes)
         self._voided_events_version = state.voided.events.change_count
         self._dropped_events_version = state.dropped.change_count
+        self._orphaned_contexts_version = state.orphaned_contexts.change_count
         self._stored_request_count = state.requests.total_count
         self._requests_dropped = state.requests.evicted_count // REQUESTS_PER_PART
         self._stored_audit_count = state.audits_seen
@@ -140,7 +144,8 @@ class CheckpointRecorder:
                 if stream.lane is not Lane.AUDIT:
                     self._put_sums(delta, Section(stream.domain, stream.lane))
         self._dirty_streams.clear()
-        if self._authority_changed:
+        if self._authority_changed or self._has_preempted_writes != bool(state.preempted_writes):
+            self._has_preempted_writes = bool(state.preempted_writes)
             # A new decision may have discarded a rejected run.
             self._evidence_changed = self._evidence_changed or bool(state.evidence)
             delta.put["authority"] = _encode_authorities(state)
@@ -168,6 +173,9 @@ class CheckpointRecorder:
         if state.voided.events.change_count != self._voided_events_version:
             self._voided_events_version = state.voided.events.change_count
             delta.put["voided"] = state.voided.serialize()
+        if state.orphaned_contexts.change_count != self._orphaned_contexts_version:
+            self._orphaned_contexts_version = state.orphaned_contexts.change_count
+            delta.put["orphaned"] = state.orphaned_contexts.serialize()
         self._put_requests(delta)
         self._put_audits(delta)
         return delta

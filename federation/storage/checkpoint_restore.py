@@ -75,6 +75,8 @@ class _Restorer:
             state.dropped.restore(dropped_events)
         for voided_events in self._read_parts("voided", snapshot_pb2.VoidedEvents):
             state.voided.restore(voided_events)
+        for contexts in self._read_parts("orphaned", snapshot_pb2.OrphanedContexts):
+            state.orphaned_contexts.restore(contexts)
         self._restore_requests()
         self._restore_audits()
         return stream_numbers

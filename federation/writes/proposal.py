@@ -348,10 +348,12 @@ class Proposal:
         if key.aspect.grow_only:
             return context or ()
         known = context_after(siblings)
+        orphans = self.state.orphaned_contexts.get(key, ())
         if context is None:
-            if not known or (len(known) == 1 and known[0].sequence < sequence):
+            if not orphans and (not known or (len(known) == 1 and known[0].sequence < sequence)):
                 return known
             context = known
+        known += tuple(dot for orphan in orphans for dot in orphan)
         size = sum(len("".join(dot.origin).encode()) + DOT_OVERHEAD_BYTES for dot in context)
         if size > MAX_CONTEXT_BYTES:
             # Inheriting invented origins could make every later write to the key too large.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from copy import deepcopy
+from itertools import permutations
 from unittest import mock
 
 import pytest
@@ -15,11 +16,13 @@ from federation.events.identifiers import Dot, Origin
 from federation.events.incarnations import LAST_INCARNATION, get_generation
 from federation.events.merge import context_after
 from federation.rules.acceptance import CONTEXT_UNKNOWN, COUNTER_TOO_HIGH
+from federation.state.orphaned_contexts import OrphanedContexts
 from federation.writes.proposal import MAX_EVENT_BYTES, Proposal
 from federation.writes.receipt import Receipt
 from federation.writes.repair import reappend_preempted
 from federation.writes.stream_revocation import build_key_grant, decide_revocation
 from federation.writes.transfers import authority_key
+from souverix.internal.v1 import snapshot_pb2
 from souverix.internal.v1.facts_pb2 import Existence, LogRolledBack, StreamSealed
 from souverix.v1.policy_pb2 import PolicySpec
 from tests.federation_fixture import MemoryController, controller_below
@@ -243,6 +246,26 @@ def test_a_padded_context_does_not_make_later_writes_too_large(tree: Tree) -> No
 
     sync(tree)
     assert_values(tree, "v" * 1000)
+
+
+@pytest.mark.parametrize("order", list(permutations(range(3))))
+def test_an_incomplete_context_gives_the_same_values_in_any_order(
+    tree: Tree, order: tuple[int, ...]
+) -> None:
+    context: tuple[Dot, ...] = ()
+    runs = []
+    for number in range(3):
+        tree.zone.go_on_after(tree.zone.identity.incarnation)
+        context = (tree.zone.write_policy(ZONE, str(number), context=context).dot,)
+        runs.append(tree.zone.commits[-1].runs[0])
+
+    for number in order:
+        tree.region.receive(tree.zone.name, runs[number])
+
+    assert [each.body().version for each in tree.region.state.siblings(POLICY)] == ["2"]
+    orphans, restored = tree.region.state.orphaned_contexts, OrphanedContexts()
+    restored.restore(snapshot_pb2.OrphanedContexts.FromString(orphans.serialize()))
+    assert restored == orphans != {}
 
 
 def test_a_deletion_does_not_inherit_a_claim(tree: Tree) -> None:
