@@ -9,21 +9,36 @@ This holds only in the zone's current incarnation. In an earlier one, a restore 
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from federation.events.aliases import find_alias
 from federation.events.causality import covers
 from federation.events.codec import Write
-from federation.events.identifiers import Key
+from federation.events.identifiers import Key, StreamId
 from federation.events.merge import Siblings
 from federation.rules.streams import StreamState
 
 
-def is_cited(superseded: Siblings, siblings: Siblings, stream_state: StreamState) -> bool:
-    """Returns whether one of `siblings` cites the last of a stream's `superseded` writes, or a discarded successor."""
+def is_cited(
+    key: Key, superseded: Siblings, siblings: Siblings, streams: Mapping[StreamId, StreamState]
+) -> bool:
+    """Returns whether one of `siblings` cites the last of a stream's `superseded` writes, or a discarded successor.
+
+    A citation that was stored before the write was only a guess.
+    """
+
+    def get_stream(write: Write) -> StreamState:
+        return streams[StreamId(key.domain, write.origin, key.aspect.lane)]
+
+    def get_offset(write: Write) -> int:
+        return get_stream(write).index.require_offset(write.sequence)
+
     last = max(superseded, key=lambda write: write.sequence)
     dots = {last.dot, find_alias(last)}
     return any(
-        dot in dots or (dot.origin == last.origin and stream_state.has_skipped(dot.sequence))
+        dot in dots or (dot.origin == last.origin and get_stream(last).has_skipped(dot.sequence))
         for sibling in siblings
+        if get_offset(sibling) > get_offset(last)
         for dot in sibling.context
     )
 

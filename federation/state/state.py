@@ -566,7 +566,7 @@ class FederationState:
             return
         origin = max(each.origin for each in dropped)
         writes = tuple(each for each in dropped if each.origin == origin)
-        is_genuine = is_cited(writes, siblings, self.streams[stream._replace(origin=origin)])
+        is_genuine = is_cited(key, writes, siblings, self.streams)
         if not is_genuine and origin.incarnation == self.get_own_incarnation():
             self.preempted_writes[key] = (*self.preempted_writes.get(key, ()), *writes)
 

@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from itertools import chain
 
+from federation.events.causality import covers
 from federation.events.codec import EventDecoder, Write, stream_from_message
 from federation.events.identifiers import Lane, StreamId
 from souverix.internal.v1 import event_pb2, facts_pb2
@@ -44,7 +45,7 @@ def check_losses(fleet: Fleet) -> None:
         current = (
             identify(key.domain, write) for key, values in state.table.items() for write in values
         )
-        accounted = fleet.history.add_superseded(current)
+        accounted = fleet.history.add_superseded(chain(current, _iter_overwritten_by_thief(fleet)))
         repairs = (commit for commit in log.commits if commit.repair.adopted)
         commits = chain(log.commits, map(state.validity.truncations.filter_commit, repairs))
         reported |= _require_reports(member, commits, accounted, reports)
@@ -54,6 +55,20 @@ def check_losses(fleet: Fleet) -> None:
     fleet.history.figures.dropped = len(reported)
     if fleet.history.repairs == 1:
         _check_needless_conflicts(fleet)
+
+
+def _iter_overwritten_by_thief(fleet: Fleet) -> Iterator[WriteId]:
+    """Yields the writes that a thief has cited in a way that no controller can tell from having read them.
+
+    The thief has either guessed the sequence number, or cited an incarnation that has ended and may have lost events.
+    """
+    for key, claim in fleet.history.theft.claims:
+        has_ended = (
+            leader_of(fleet.by_name[claim.origin.controller]).identity.origin != claim.origin
+        )
+        for write in fleet.history.by_key.get(key, ()):
+            if write.dot == claim or (has_ended and covers((claim,), write.dot)):
+                yield identify(key.domain, write)
 
 
 def _check_needless_conflicts(fleet: Fleet) -> None:

@@ -114,7 +114,9 @@ class Thief:
         origin = Origin(cited.name, cited.incarnation)
         received = proposal.state.received(StreamId(domain, origin, aspects.POLICY.lane))
         dot = Dot(origin, received + chance.choice((3, FAR_AHEAD, FAR_AHEAD)))
-        seen = context_after(proposal.siblings(Key(domain, POLICY, aspects.POLICY)))
+        key = Key(domain, POLICY, aspects.POLICY)
+        self._fleet.history.theft.claims.append((key, dot))
+        seen = context_after(proposal.siblings(key))
         self._write_policy(proposal, domain, context=join([(chance.choice((seen, ())), dot)]))
 
     def _configure_moved_node(self, proposal: Proposal) -> None:

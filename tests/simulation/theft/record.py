@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from federation.events.codec import Write
-from federation.events.identifiers import StreamId
+from federation.events.identifiers import Dot, Key, StreamId
 from tests.simulation.world import InvariantViolated
 
 #: The prefix of the thief's principals, which end in three digits.
@@ -37,6 +37,8 @@ class TheftRecord:
     streams: set[StreamId] = field(default_factory=set)
     #: The streams of other writers in which the thief has altered a run.
     altered_streams: set[StreamId] = field(default_factory=set)
+    #: The citations that the thief has made up.
+    claims: list[tuple[Key, Dot]] = field(default_factory=list)
     #: For each revocation, by its unique reason: the principals of the thief's writes that may stay valid.
     kept: dict[str, set[str]] = field(default_factory=dict)
 

@@ -221,6 +221,16 @@ def test_a_write_that_is_concurrent_with_an_inherited_claim_conflicts(
     assert POLICY in tree.root.state.conflicts.open_keys
 
 
+def test_a_waiting_claim_does_not_supersede_the_write_that_it_has_guessed(tree: Tree) -> None:
+    forge(tree, (Dot(tree.root.identity.origin, 1),))
+    assert tree.root.write_policy(ZONE, "root").sequence == 1
+
+    tree.root.submit(reappend_preempted)
+
+    sync(tree)
+    assert_values(tree, "forged", "root")
+
+
 def test_a_claim_on_an_alias_does_not_preempt_the_zone(tree: Tree) -> None:
     forge(tree, future_of(tree.zone))
     sync(tree)
