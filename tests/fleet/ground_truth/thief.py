@@ -57,6 +57,8 @@ class Theft:
         self._kept: set[str] = set()
         #: For each host that knows of the revocation, the markers that it may still show.
         self._allowed: dict[str, set[str]] = {}
+        #: A user with the administrator's certificate from before the root's keys were replaced, if they were.
+        self._former_admin = ""
         if domain not in PARENTS:
             world.back_up(domain)
         world.advance(1)
@@ -103,6 +105,7 @@ class Theft:
     def replace_root(self) -> None:
         """Restores the root's last backup with new keys, which also revokes the stolen ones."""
         root = self._fleet.root
+        self._former_admin = theft.copy_admin(self._fleet, root)
         theft.replace_root(self._fleet, self._world.backups[root.name].file)
         self._allowed[root.name] = set()
         root.confirm_membership()
@@ -245,8 +248,20 @@ class Theft:
                     f"{node_id}, which knows the new host,",
                 )
 
+    def _connect(self, controller: Controller) -> Stub:
+        """Returns the administrator's stub. A controller that has not heard from the new root knows only the old CA."""
+        if self._former_admin and controller.name not in self._allowed:
+            try:
+                controller.api.ListDomains(domain_pb2.ListDomainsRequest())
+            except grpc.RpcError as error:
+                if error.code() is not grpc.StatusCode.UNAUTHENTICATED:
+                    raise
+                print(f"{controller.name} does not know the CA of the new root")
+                return Stub(controller.channel(self._former_admin))
+        return controller.api
+
     def _check_controller(self, controller: Controller) -> None:
-        name, api = controller.name, controller.api
+        name, api = controller.name, self._connect(controller)
         for domain in (
             each.id for each in api.ListDomains(domain_pb2.ListDomainsRequest()).domains
         ):
