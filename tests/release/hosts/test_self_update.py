@@ -22,7 +22,8 @@ TOP, REGION, NODE = "global", "region-a", "host-1"
 COMPONENTS = ("agent", "controller", "relay")
 
 # Each new program must start, and each broken one is given time to do so.
-pytestmark = pytest.mark.timeout(600)
+# Leaves room for packing the releases, and for two updates of up to `DEADLINE_S` each.
+pytestmark = pytest.mark.timeout(1200)
 
 #: What an installation consists of. Other packages come from the environment of the tests.
 PACKAGES = ("controller", "federation", "souverix")
