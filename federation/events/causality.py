@@ -31,9 +31,8 @@ def has_seen(context: CausalContext, origin: Origin, sequence: int) -> bool:
 
 def includes(context: CausalContext, other: CausalContext) -> bool:
     """Returns whether `context` covers every event that `other` covers."""
-    sequences = dict(
-        reversed(context)
-    )  # Like `has_seen`, use the first entry of a repeated origin.
+    # Like `has_seen`, use the first entry of a repeated origin.
+    sequences = dict(reversed(context))
     return all(sequence <= sequences.get(origin, 0) for origin, sequence in other)
 
 
