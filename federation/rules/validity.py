@@ -141,6 +141,31 @@ class ValidityChecker:
                     ):
                         yield MaskedWrite(local_stream, write, truncation.last_sequence)
 
+    def is_masked_permanently(self, domain: str, write: Write, siblings: Siblings) -> bool:
+        """Returns whether a local value supersedes a revoked controller's `write` by citing a dropped event.
+
+        For example, a zone overwrites a thief's event 7, and later adopts the genuine event 7. Only the zone knows
+        which of them it had seen, and the revoked writer cannot repeat its write.
+        """
+        stream = StreamId(domain, write.origin, write.aspect.lane)
+        if stream not in self.truncations or write.origin.controller == self._controller:
+            return False
+        if write in siblings or self.limit(stream) is None:
+            return False
+
+        def get_offset(event: Write) -> int:
+            index = self._streams[stream._replace(origin=event.origin)].index
+            return index.require_offset(event.sequence)
+
+        return any(
+            get_offset(sibling) <= max(truncation.offset, get_offset(write))
+            for sibling in siblings
+            if sibling.origin.controller == self._controller
+            for truncation in self.truncations.find_covering(
+                stream, write.sequence, dict(sibling.context).get(write.origin, 0)
+            )
+        )
+
     def _may_have_seen(
         self,
         truncation: Truncation,

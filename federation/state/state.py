@@ -550,10 +550,13 @@ class FederationState:
     def _find_wrongly_superseded(
         self, stream: StreamId, key: Key, merged: Siblings, siblings: Siblings
     ) -> None:
-        """Queues the local writes that a merge has dropped, although no writer of the `siblings` had seen them."""
+        """Queues or reports the writes that a merge has dropped, although no writer of the `siblings` had seen them."""
         if self.validity.truncations:
             for masked_write in self.validity.find_masked_writes(stream, merged, siblings):
                 self.reappend_queue.masked_writes[key] = masked_write
+            for write in merged:
+                if self.validity.is_masked_permanently(key.domain, write, siblings):
+                    self.dropped.add(key.domain, (write,))
         is_replaced_locally = stream.origin.controller == self.controller and merged[-1] in siblings
         if is_replaced_locally or key.aspect in ACCUMULATING_ASPECTS:
             return

@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 
 from federation.events.chain import PRUNED_EVENT, seal
+from federation.events.identifiers import Lane, StreamId
 from federation.sync.bundle_forks import BundleForkDetector
 from federation.sync.bundles import stream_positions
 from federation.sync.fork_search import ForkResult, PeerPosition, compare
@@ -142,3 +143,33 @@ def test_a_revoked_writer_keeps_its_valid_events_against_a_childs_fork() -> None
     below, _ = connected(tree.zone, region)
     assert below.comparison is not None
     assert list(below.comparison.local_truncations) == [stream]
+
+
+@pytest.mark.parametrize("has_seen_genuine", [False, True])
+def test_a_genuine_write_is_reported_if_overwriting_the_thief_superseded_it(
+    has_seen_genuine: bool,
+) -> None:
+    tree = Tree()
+    root, region, zone = tree.root, tree.region, tree.zone
+    region.go_on_after(region.identity.incarnation)
+    theft = len(region.commits)
+    region.write_policy(ZONE, "stolen", principal="user:thief")
+    zone.receive_from(region)
+    if not has_seen_genuine:
+        zone.write_policy(ZONE, "zone")
+    region.set_back(theft)
+    region.write_policy(ZONE, "genuine", principal="user:operator")
+    root.receive_from(region)
+    root.expel(region.name)
+    for run in root.commits[-1].runs:
+        zone.receive(region.name, run)
+
+    stream = StreamId(ZONE, region.identity.origin, Lane.CONTROL)
+    zone.submit(lambda p: truncate(p, {stream: event_pb2.Seal()}, region.name))
+    zone.receive_from(root)
+    if has_seen_genuine:
+        zone.write_policy(ZONE, "zone")
+
+    expected = {"user:thief"} if has_seen_genuine else {"user:thief", "user:operator"}
+    for state in (zone.state, zone.replayed()):
+        assert {event.principal for event in state.dropped.build_record(ZONE).events} == expected
