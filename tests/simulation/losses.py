@@ -61,10 +61,12 @@ def _iter_overwritten_by_thief(fleet: Fleet) -> Iterator[WriteId]:
     """Yields the writes that a thief has cited in a way that no controller can tell from having read them.
 
     The thief has either guessed the sequence number, or cited an incarnation that has ended and may have lost events.
+    A retirement ends it too, because the controller neither delivers its last events nor receives the citation.
     """
     for key, claim in fleet.history.theft.claims:
+        cited = fleet.by_name[claim.origin.controller]
         has_ended = (
-            leader_of(fleet.by_name[claim.origin.controller]).identity.origin != claim.origin
+            fleet.is_retired(cited.domain) or leader_of(cited).identity.origin != claim.origin
         )
         for write in fleet.history.by_key.get(key, ()):
             if write.dot == claim or (has_ended and covers((claim,), write.dot)):
