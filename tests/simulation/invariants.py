@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from federation.events.aliases import find_alias
+from federation.events.aspects import RUN_DECISION
 from federation.events.causality import covers
 from federation.events.clock import MAX_AHEAD_MS, ms_to_hlc
 from federation.events.codec import Term, Write
@@ -529,6 +530,12 @@ def _check_audit(fleet: Fleet, stored: Stored, void: _Void) -> None:
                 )
 
 
+def _find_actionable_conflicts(state: FederationState) -> set[str]:
+    """Returns the unrecorded conflicts that are still open, or that this controller must record."""
+    own = (each.conflict_id for each in conflicts_to_record(state, state.controller))
+    return state.conflicts.unrecorded.keys() & {*own, *state.conflicts.open_keys.values()}
+
+
 def _check_replay(fleet: Fleet, states: dict[str, FederationState]) -> None:
     """A replay of a random controller's log must give the same state as its leader has."""
     controller = fleet.world.chance.choice(fleet.controllers)
@@ -550,10 +557,13 @@ def _check_replay(fleet: Fleet, states: dict[str, FederationState]) -> None:
     if _view(fresh) != _view(live) or fresh.authority.records != live.authority.records:
         _fail("I3", f"a replay of the log of {controller.name} gives another state")
     due, due_again = set(live.conflicts.unrecorded), set(fresh.conflicts.unrecorded)
+    decisions = [each.validity.preloaded.records.get(RUN_DECISION) for each in (live, fresh)]
+    if decisions[0] != decisions[1]:
+        # A preloaded decision accepts its events earlier, so other values are briefly concurrent.
+        due, due_again = _find_actionable_conflicts(live), _find_actionable_conflicts(fresh)
     needed = set(due)
     if fleet.history.figures.removed:
         # Others than the master-of-record keep conflicts of values that were replaced since. Those can be removed.
-        own = (each.conflict_id for each in conflicts_to_record(live, controller.name))
-        needed &= {*own, *live.conflicts.open_keys.values()}
+        needed = _find_actionable_conflicts(live)
     if not needed <= due_again <= due:
         _fail("I3", f"a replay of the log of {controller.name} finds other conflicts due")
