@@ -135,9 +135,22 @@ class RunApplier:
 
     def _check_declaration(self, stream: StreamId, run: ReceivedRun, write: Write) -> str:
         """Checks an authority record of an unknown domain. Returns a rejection reason, or an empty string."""
+        if self._declares_other_branch(stream, write):
+            return "DOMAIN_UNKNOWN"
         keys, tree, seal = self.keys, self.authority, run.seal
         reason = check_run(stream, seal, write, keys, tree, verified=run.verified)
         return reason or check_event(stream, write, seal, keys, tree)
+
+    def _declares_other_branch(self, stream: StreamId, write: Write) -> bool:
+        """Returns whether an event would add a sibling of this controller's domain, or of an ancestor, to the tree.
+
+        Only a stolen parent sends one. The domain's later events never arrive, so a fork could outlast the revocation.
+        """
+        tree = self.authority
+        if write.aspect != AUTHORITY or tree.get_record(stream.domain) is not None:
+            return False
+        own_path = tree.get_path(self.keys.find_domain(self.controller) or "") or ()
+        return write.body().parent in own_path[:-1]
 
     def _check_own_record(
         self, stream: StreamId, run: ReceivedRun, write: Write, *, is_certified: bool
@@ -209,6 +222,8 @@ class RunApplier:
                     )
                     if reason and not is_waived:
                         return reason
+                    if self._declares_other_branch(stream, write):
+                        return "DOMAIN_UNKNOWN"
                 elif write.aspect == AUTHORITY and (
                     reason := self._check_own_record(stream, run, write, is_certified=is_certified)
                 ):

@@ -17,7 +17,7 @@ from federation.writes.receipt import Receipt
 from federation.writes.repair import adopt, truncate
 from souverix.internal.v1 import event_pb2, sync_pb2
 from tests.federation_fixture import read_on
-from tests.unit.federation.sealed_tree import ZONE, Tree, facts, runs_of, stream_of, version
+from tests.unit.federation.sealed_tree import POLICY, ZONE, Tree, facts, runs_of, stream_of, version
 from tests.unit.federation.session_wire import connected
 
 
@@ -173,3 +173,15 @@ def test_a_genuine_write_is_reported_if_overwriting_the_thief_superseded_it(
     expected = {"user:thief"} if has_seen_genuine else {"user:thief", "user:operator"}
     for state in (zone.state, zone.replayed()):
         assert {event.principal for event in state.dropped.build_record(ZONE).events} == expected
+
+
+def test_a_zone_does_not_apply_the_stream_of_a_sibling() -> None:
+    tree = Tree()
+    tree.region.declare("sibling", tree.region.identity.domain)
+    tree.region.write_policy("sibling", "stolen")
+
+    tree.zone.receive_from(tree.region)
+
+    for state in (tree.zone.state, tree.zone.replayed()):
+        assert state.authority.get_record("sibling") is None
+        assert not state.siblings(POLICY._replace(domain="sibling"))

@@ -68,7 +68,8 @@ class Fleet:
         """Returns the winning version and why it wins, once all agree on them."""
         self.sync()
         key, found = DESIRED._replace(domain=domain), set()
-        for state in (*(each.state for each in self.all), self.root.replayed()):
+        branch = (self.root, self.region, self.zone if domain == ZONE else self.other)
+        for state in (*(each.state for each in branch), self.root.replayed()):
             winner = state.winner(key)
             assert winner is not None
             reason = get_recorded_win_reason(
