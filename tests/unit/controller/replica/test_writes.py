@@ -82,8 +82,6 @@ class Bench:
         root.declare("region-a", "global", self.region, autonomy=MAY_WRITE_POLICIES)
         self.region.receive_from(root)
         self.region.declare("edge-a1", "region-a", zone)
-        root.declare("region-b", "global")
-        self.region.receive_from(root)
         self.state = self.region.replayed()
         self.journal: Journal | None = None
         self.writer = Writer(self.state, self._journal, self.durability, self.link, "region-a")
@@ -407,7 +405,7 @@ async def test_write_beyond_autonomy_is_rejected_with_the_masters_name(bench: Be
         await bench.writer.execute(bench.call(domain="edge-a1", decide=set_a_version))
     assert refused.value.metadata["master_of_record"] == "edge-a1-control"
     with pytest.raises(DomainOutOfScope):
-        await bench.writer.execute(bench.call(domain="region-b"))
+        await bench.writer.execute(bench.call(domain="global"))
     assert bench.versions("edge-a1") == []
 
 

@@ -342,8 +342,7 @@ async def test_vertices_beyond_a_lost_link_report_when_they_became_unreachable(
         delivery = states["nodes/far", "controllers/global-control"]
         assert delivery.state == UNKNOWN
         assert abs(delivery.unreachable_since_time.ToMilliseconds() / 1000 - cut_s) < 1
-        other = states["controllers/edge-b1-control", "controllers/global-control"]
-        assert other.state == UNKNOWN
+        assert ("controllers/edge-b1-control", "controllers/global-control") not in states
         (far,) = (v for v in reply.vertices if v.name == "nodes/far")
         assert far.mode == connectivity_pb2.CONNECTIVITY_MODE_UNSPECIFIED
         assert far.HasField("unreachable_since_time")
