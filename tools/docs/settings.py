@@ -100,7 +100,7 @@ def _accepted(hint: object) -> str:
 def _default(field: Field[Any]) -> str:
     if field.default is MISSING:
         return "required" if field.default_factory is MISSING else ""
-    return "" if field.default in ("", ()) else f"`{json.dumps(field.default)}`"
+    return "" if field.default in ("", ()) else f"`{json.dumps(field.default, default=str)}`"
 
 
 def _comments(kind: type) -> dict[str, str]:
