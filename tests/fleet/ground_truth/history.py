@@ -6,6 +6,7 @@ import random
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable
+from functools import partial
 from itertools import product
 from typing import Any
 
@@ -115,6 +116,9 @@ def _run_fault_beside_theft(world: World, rng: random.Random, stolen_domain: str
     action, arguments = _choose_step(world, rng)
     if action not in (world.restore, world.revoke, world.rebuild) and arguments != (stolen_domain,):
         print(action.__name__, *arguments)
+        if action == world.fail_over:
+            # The standby shows what the thief reports, just as its leader does.
+            action = partial(world.fail_over, check_standby=False)
         action(*arguments)
         world.advance(1)
 

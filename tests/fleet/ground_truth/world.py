@@ -293,11 +293,12 @@ class World:
 
     # Controllers.
 
-    def fail_over(self, domain: str) -> None:
+    def fail_over(self, domain: str, *, check_standby: bool = True) -> None:
         """Adds a standby, checks its claims, and stops the leader."""
         with fail_over_to_standby(self.controllers[domain]) as standby_address:
             self.advance(1)
-            self._check_replica(self.controllers[domain], standby_address)
+            if check_standby:
+                self._check_replica(self.controllers[domain], standby_address)
 
     def change_key(self, domain: str) -> None:
         """Performs a planned key change."""
