@@ -13,6 +13,7 @@ from federation.events.clock import MAX_AHEAD_MS, ms_to_hlc
 from federation.events.codec import Term, Write
 from federation.events.identifiers import Dot, Key, Lane, Origin, StreamId
 from federation.events.merge import conflicting_writes
+from federation.rules.restrictions import decision_stream
 from federation.state.deletions import VALUE_ASPECTS
 from federation.state.name_collisions import is_blocked_by_collision
 from federation.state.state import FederationState
@@ -536,6 +537,26 @@ def _find_actionable_conflicts(state: FederationState) -> set[str]:
     return state.conflicts.unrecorded.keys() & {*own, *state.conflicts.open_keys.values()}
 
 
+def _find_reordered_conflicts(live: FederationState, fresh: FederationState) -> set[str]:
+    """Returns the past conflicts that need no action, in subtrees with a run decision that only one state preloaded.
+
+    A preloaded decision unblocks its stream earlier, so other values are briefly concurrent.
+    """
+    left, right = (
+        each.validity.preloaded.records.get(RUN_DECISION, set()) for each in (live, fresh)
+    )
+    domains = {
+        decision_stream(RUN_DECISION.message.FromString(body)).domain for body in left ^ right
+    }
+    affected = {
+        conflict_id
+        for state in (live, fresh)
+        for conflict_id, conflict in state.conflicts.unrecorded.items()
+        if any(state.authority.is_within(conflict.key.domain, domain) for domain in domains)
+    }
+    return affected - _find_actionable_conflicts(live) - _find_actionable_conflicts(fresh)
+
+
 def _check_replay(fleet: Fleet, states: dict[str, FederationState]) -> None:
     """A replay of a random controller's log must give the same state as its leader has."""
     controller = fleet.world.chance.choice(fleet.controllers)
@@ -556,11 +577,8 @@ def _check_replay(fleet: Fleet, states: dict[str, FederationState]) -> None:
     live = states[controller.name]
     if _view(fresh) != _view(live) or fresh.authority.records != live.authority.records:
         _fail("I3", f"a replay of the log of {controller.name} gives another state")
-    due, due_again = set(live.conflicts.unrecorded), set(fresh.conflicts.unrecorded)
-    decisions = [each.validity.preloaded.records.get(RUN_DECISION) for each in (live, fresh)]
-    if decisions[0] != decisions[1]:
-        # A preloaded decision accepts its events earlier, so other values are briefly concurrent.
-        due, due_again = _find_actionable_conflicts(live), _find_actionable_conflicts(fresh)
+    reordered = _find_reordered_conflicts(live, fresh)
+    due, due_again = (each.conflicts.unrecorded.keys() - reordered for each in (live, fresh))
     needed = set(due)
     if fleet.history.figures.removed:
         # Others than the master-of-record keep conflicts of values that were replaced since. Those can be removed.

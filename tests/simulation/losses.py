@@ -13,9 +13,10 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from itertools import chain
 
+from federation.events.aliases import find_alias
 from federation.events.causality import covers
 from federation.events.codec import EventDecoder, Write, stream_from_message
-from federation.events.identifiers import Lane, StreamId
+from federation.events.identifiers import Key, Lane, StreamId
 from souverix.internal.v1 import event_pb2, facts_pb2
 from tests.simulation.fleet import Controller, Fleet, leader_of
 from tests.simulation.history import WriteId, identify
@@ -45,9 +46,10 @@ def check_losses(fleet: Fleet) -> None:
         current = (
             identify(key.domain, write) for key, values in state.table.items() for write in values
         )
-        accounted = fleet.history.add_superseded(chain(current, _iter_overwritten_by_thief(fleet)))
-        repairs = (commit for commit in log.commits if commit.repair.adopted)
-        commits = chain(log.commits, map(state.validity.truncations.filter_commit, repairs))
+        repairs = [commit for commit in log.commits if commit.repair.adopted]
+        commits = [*log.commits, *map(state.validity.truncations.filter_commit, repairs)]
+        overwritten = _iter_overwritten_by_thief(fleet, commits)
+        accounted = fleet.history.add_superseded(chain(current, overwritten))
         reported |= _require_reports(member, commits, accounted, reports)
         # A pruned write stays superseded if its successor is voided later.
         accounted |= fleet.history.add_superseded(reported)
@@ -57,20 +59,36 @@ def check_losses(fleet: Fleet) -> None:
         _check_needless_conflicts(fleet)
 
 
-def _iter_overwritten_by_thief(fleet: Fleet) -> Iterator[WriteId]:
-    """Yields the writes that a thief has cited in a way that no controller can tell from having read them.
+def _iter_overwritten_by_thief(fleet: Fleet, commits: list[event_pb2.Commit]) -> Iterator[WriteId]:
+    """Yields the writes that a claim in `commits` cites in a way that no controller can tell from having read them.
 
     The thief has either guessed the sequence number, or cited an incarnation that has ended and may have lost events.
     A retirement ends it too, because the controller neither delivers its last events nor receives the citation.
+
+    A guess that reached the writer before its write is no excuse. Neither is any claim if the write has an alias.
     """
     for key, claim in fleet.history.theft.claims:
+        stored = _list_writes_to(key, commits)
+        if not any(claim in write.context for write in stored):
+            continue
+        protected = {identify(key.domain, write) for write in stored if find_alias(write)}
         cited = fleet.by_name[claim.origin.controller]
-        has_ended = (
-            fleet.is_retired(cited.domain) or leader_of(cited).identity.origin != claim.origin
-        )
-        for write in fleet.history.by_key.get(key, ()):
-            if write.dot == claim or (has_ended and covers((claim,), write.dot)):
-                yield identify(key.domain, write)
+        if fleet.is_retired(cited.domain) or leader_of(cited).identity.origin != claim.origin:
+            written = fleet.history.by_key.get(key, ())
+            writes = [write for write in written if covers((claim,), write.dot)]
+        else:
+            at_writer = _list_writes_to(key, cited.log.commits)
+            involved = [write for write in at_writer if claim in (write.dot, *write.context)]
+            writes = [write for write in involved[:1] if write.dot == claim]
+        yield from {identify(key.domain, write) for write in writes} - protected
+
+
+def _list_writes_to(key: Key, commits: Iterable[event_pb2.Commit]) -> list[Write]:
+    return [
+        write
+        for stream, write in iter_writes(commits, key.aspect.lane)
+        if Key(stream.domain, write.subject, write.aspect) == key
+    ]
 
 
 def _check_needless_conflicts(fleet: Fleet) -> None:
