@@ -144,7 +144,7 @@ def contents(state: FederationState) -> dict[str, object]:
         "open": state.conflicts.open_keys,
         "confirmed": (state.confirmations.confirmed_sequences, state.confirmations.unconfirmed),
         "dropped": state.dropped.missing,
-        "orphaned contexts": dict(state.orphaned_contexts),
+        "orphaned writes": dict(state.orphaned_writes),
         "voided": (state.voided.events.missing, state.voided.streams, state.voided.grants),
         "missing predecessors": state.voided.missing_predecessors,
         "lost changes": state.lost_changes,

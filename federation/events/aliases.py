@@ -18,6 +18,7 @@ inherits the alias like any other dot, whereas a context that predates the alias
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterable
 
 from federation.events.causality import CausalContext, covers, has_seen
 from federation.events.codec import Write
@@ -45,12 +46,15 @@ def supersedes(context: CausalContext, write: Write) -> bool:
     return alias is None or covers(context, alias)
 
 
-def protect(context: CausalContext, dot: Dot, known: CausalContext, wall_ms: int) -> CausalContext:
+def protect(
+    context: CausalContext, dot: Dot, values: Iterable[Write], known: CausalContext, wall_ms: int
+) -> CausalContext:
     """Returns a new write's context, with an alias if its writer's future has ever been claimed on this key.
 
     Args:
         context: The writes that the new write supersedes.
         dot: The new write's origin and sequence number.
+        values: The key's current values. Those that `context` does not supersede remain concurrent.
         known: The dots of the key's current values, and of all contexts that still apply to the key.
         wall_ms: The current time, which makes a new alias harder to predict.
     """
@@ -69,6 +73,10 @@ def protect(context: CausalContext, dot: Dot, known: CausalContext, wall_ms: int
     sequences = {
         cited: min(last, sequence - 1) if cited in claimed else last for cited, last in context
     }
+    for value in values:
+        # The new write shares its alias with such a value, so a claim must not reach the value's own dot.
+        if value.origin == origin and not supersedes(context, value):
+            sequences[origin] = min(sequences.get(origin, 0), value.sequence - 1)
     sequences[min(aliases, default=new_alias)] = sequence
     return tuple(sorted(Dot(cited, last) for cited, last in sequences.items() if last))
 

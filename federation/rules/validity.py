@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from federation.events import aspects
 from federation.events.aspects import KEY_RETIREMENT
+from federation.events.causality import covers
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, StreamId
 from federation.events.merge import Siblings
@@ -98,6 +99,11 @@ class ValidityChecker:
                 self.needs_rebuild |= revoked_incarnation >= body.incarnation
             elif not self.needs_rebuild:
                 self.needs_rebuild = self._has_invalid_events(aspect, body.controller)
+            if aspect == aspects.STREAM_SEALED and body.controller != self._controller:
+                # Only a replay finds the masked writes that their writer can no longer repeat.
+                self.needs_rebuild |= any(
+                    stream.origin.controller == body.controller for stream in self.truncations
+                )
 
     def truncate(self, truncations: Iterable[Truncation]) -> None:
         """Adds truncations, and requests a rebuild if they drop or adopt events in commits already replayed."""
@@ -141,11 +147,16 @@ class ValidityChecker:
                     ):
                         yield MaskedWrite(local_stream, write, truncation.last_sequence)
 
-    def is_masked_permanently(self, domain: str, write: Write, siblings: Siblings) -> bool:
-        """Returns whether a local value supersedes a revoked controller's `write` by citing a dropped event.
+    def is_masked_permanently(
+        self, domain: str, write: Write, siblings: Siblings, *, is_new: bool
+    ) -> bool:
+        """Returns whether a local write may have superseded a revoked controller's `write` by citing a dropped event.
 
         For example, a zone overwrites a thief's event 7, and later adopts the genuine event 7. Only the zone knows
         which of them it had seen, and the revoked writer cannot repeat its write.
+
+        `is_new` means that `write` is being merged. No local write has then seen it, including those that one of the
+        `siblings` has replaced.
         """
         stream = StreamId(domain, write.origin, write.aspect.lane)
         if stream not in self.truncations or write.origin.controller == self._controller:
@@ -157,10 +168,17 @@ class ValidityChecker:
             index = self._streams[stream._replace(origin=event.origin)].index
             return index.require_offset(event.sequence)
 
+        def is_based_on_dropped(sibling: Write, truncation: Truncation) -> bool:
+            if sibling.origin.controller == self._controller:
+                return is_new or get_offset(sibling) <= max(truncation.offset, get_offset(write))
+            return is_new and any(
+                dot.origin.controller == self._controller and not covers(write.context, dot)
+                for dot in sibling.context
+            )
+
         return any(
-            get_offset(sibling) <= max(truncation.offset, get_offset(write))
+            is_based_on_dropped(sibling, truncation)
             for sibling in siblings
-            if sibling.origin.controller == self._controller
             for truncation in self.truncations.find_covering(
                 stream, write.sequence, dict(sibling.context).get(write.origin, 0)
             )

@@ -24,7 +24,7 @@ from federation.rules.validity import ValidityChecker
 from federation.state.applied import TRANSITION_ASPECTS, AppliedCommit, AuditItem, as_audit_item
 from federation.state.deletions import is_deleted
 from federation.state.digests import Section, StateDigests
-from federation.state.orphaned_contexts import OrphanedContexts
+from federation.state.orphaned_writes import OrphanedWrites
 from federation.state.preempted_writes import PreemptedWrites
 from federation.state.requests import IdempotencyCache
 from federation.state.table import SubjectTable
@@ -38,7 +38,7 @@ class MergeTarget(Protocol):
 
     controller: str
     preempted_writes: PreemptedWrites
-    orphaned_contexts: OrphanedContexts
+    orphaned_writes: OrphanedWrites
     table: SubjectTable
     digests: StateDigests
     streams: dict[StreamId, StreamState]
@@ -71,7 +71,7 @@ def merge_fast_path(
     sums = state.digests.sections[Section(domain, lane)].values
     term, last_applied = state.authority.get_term(domain), state.streams[stream].applied
     get_aspects, changed_keys = state.table.mutable_aspects, applied_commit.keys
-    orphaned_contexts = state.orphaned_contexts
+    orphaned_writes = state.orphaned_writes
     values: Siblings
     for write in writes:
         (
@@ -121,7 +121,7 @@ def merge_fast_path(
                 or includes(write.context, context)
             )
             if not is_inherited or (
-                orphaned_contexts and as_key((domain, subject, aspect)) in orphaned_contexts
+                orphaned_writes and as_key((domain, subject, aspect)) in orphaned_writes
             ):
                 yield write
                 continue

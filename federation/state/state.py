@@ -76,7 +76,7 @@ from federation.state.deletions import find_lost_values, is_deleted
 from federation.state.digests import RANKING_ASPECTS, Section, StateDigests
 from federation.state.dropped_events import DroppedEvents
 from federation.state.fast_path import merge_fast_path
-from federation.state.orphaned_contexts import OrphanedContexts
+from federation.state.orphaned_writes import OrphanedWrites
 from federation.state.preempted_writes import PreemptedWrites, is_cited
 from federation.state.requests import IdempotencyCache
 from federation.state.run_applier import MergeFunctions, RunApplier
@@ -142,7 +142,7 @@ class FederationState:
         #: Local events that a fork repair dropped and that must be reappended.
         self.reappend_queue = ReappendQueue()
         self.preempted_writes = PreemptedWrites()
-        self.orphaned_contexts = OrphanedContexts()
+        self.orphaned_writes = OrphanedWrites()
         self.dropped = DroppedEvents()
         self.voided = VoidedEvents(self.table, self.streams)
         #: For each domain, the timestamp of the authority record that started the master-of-record's tenure.
@@ -517,7 +517,7 @@ class FederationState:
             aspects[aspect] = (write,)
         else:
             siblings = merge(previous, write)
-            siblings = self.orphaned_contexts.complete_merge(key, previous, write, siblings)
+            siblings = self.orphaned_writes.complete_merge(key, previous, write, siblings)
             self._find_wrongly_superseded(stream, key, (*previous, write), siblings)
             if siblings is previous:
                 self._handle_superseded_write(stream, key, write, previous, applied_commit)
@@ -555,7 +555,9 @@ class FederationState:
             for masked_write in self.validity.find_masked_writes(stream, merged, siblings):
                 self.reappend_queue.masked_writes[key] = masked_write
             for write in merged:
-                if self.validity.is_masked_permanently(key.domain, write, siblings):
+                if self.validity.is_masked_permanently(
+                    key.domain, write, siblings, is_new=write is merged[-1]
+                ):
                     self.dropped.add(key.domain, (write,))
         is_replaced_locally = stream.origin.controller == self.controller and merged[-1] in siblings
         if is_replaced_locally or key.aspect in ACCUMULATING_ASPECTS:

@@ -16,8 +16,9 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from federation.events.aspects import KEY_RETIREMENT, RUN_DECISION, STREAM_SEALED
-from federation.events.codec import dot_to_message, stream_to_message
+from federation.events.codec import Write, dot_to_message, stream_to_message
 from federation.events.identifiers import Key, Lane, StreamId
+from federation.events.merge import Siblings
 from federation.rules.packed_columns import Columns, pack_columns
 from federation.rules.restrictions import KnownInvalidations
 from federation.rules.stream_index import StreamIndex
@@ -79,7 +80,8 @@ class CheckpointRecorder:
         self._lost_changes: set[tuple[str, str]] = set()
         self._dropped_events_version = 0
         self._voided_events_version = 0
-        self._orphaned_contexts_version = 0
+        self._orphaned_writes_version = 0
+        self._orphaned_writes: dict[Key, Siblings] = {}
         self._has_preempted_writes = False
         self._stored_request_count = 0
         self._requests_dropped = 0
@@ -125,7 +127,8 @@ class CheckpointRecorder:
         self._lost_changes = set(state.lost_changes)
         self._voided_events_version = state.voided.events.change_count
         self._dropped_events_version = state.dropped.change_count
-        self._orphaned_contexts_version = state.orphaned_contexts.change_count
+        self._orphaned_writes_version = state.orphaned_writes.change_count
+        self._orphaned_writes = dict(state.orphaned_writes)
         self._stored_request_count = state.requests.total_count
         self._requests_dropped = state.requests.evicted_count // REQUESTS_PER_PART
         self._stored_audit_count = state.audits_seen
@@ -173,9 +176,7 @@ class CheckpointRecorder:
         if state.voided.events.change_count != self._voided_events_version:
             self._voided_events_version = state.voided.events.change_count
             delta.put["voided"] = state.voided.serialize()
-        if state.orphaned_contexts.change_count != self._orphaned_contexts_version:
-            self._orphaned_contexts_version = state.orphaned_contexts.change_count
-            delta.put["orphaned"] = state.orphaned_contexts.serialize()
+        self._put_orphaned_writes(delta)
         self._put_requests(delta)
         self._put_audits(delta)
         return delta
@@ -268,6 +269,22 @@ class CheckpointRecorder:
         )
         if waiting_runs:
             self._waiting[stream] = set(waiting_runs)
+
+    def _put_orphaned_writes(self, delta: CheckpointDelta) -> None:
+        """Stores each orphaned write in its own part, because a thief chooses their number and size."""
+        orphans, stored = self._state.orphaned_writes, self._orphaned_writes
+        if orphans.change_count == self._orphaned_writes_version:
+            return
+        for key in orphans.keys() | stored.keys():
+            if orphans.get(key) is stored.get(key):
+                continue
+            new, old = set(orphans.get(key, ())), set(stored.get(key, ()))
+            for write in new - old:
+                delta.put[_get_orphan_part_name(key, write)] = snapshot_pb2.OrphanedWrite(
+                    domain=key.domain, write=pack_writes([write])
+                ).SerializeToString()
+            delta.dropped.extend(_get_orphan_part_name(key, write) for write in old - new)
+        self._orphaned_writes, self._orphaned_writes_version = dict(orphans), orphans.change_count
 
     def _put_control_offsets(self, delta: CheckpointDelta) -> None:
         offsets = self._state.control_offsets
@@ -412,6 +429,12 @@ def _encode_audit_part(first_index: int, entries: Sequence[AuditItem]) -> bytes:
         number = _intern_stream(stream_numbers, part.streams, stream)
         part.entries.add(origin=number, sequence=sequence, event=encoded_event)
     return part.SerializeToString()
+
+
+def _get_orphan_part_name(key: Key, write: Write) -> str:
+    return "/".join(
+        ("orphan", key.domain, *write.origin, key.aspect.lane.name, str(write.sequence))
+    )
 
 
 def _encode_authorities(state: FederationState) -> bytes:

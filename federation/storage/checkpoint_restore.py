@@ -75,8 +75,7 @@ class _Restorer:
             state.dropped.restore(dropped_events)
         for voided_events in self._read_parts("voided", snapshot_pb2.VoidedEvents):
             state.voided.restore(voided_events)
-        for contexts in self._read_parts("orphaned", snapshot_pb2.OrphanedContexts):
-            state.orphaned_contexts.restore(contexts)
+        self._restore_orphaned_writes()
         self._restore_requests()
         self._restore_audits()
         return stream_numbers
@@ -218,6 +217,15 @@ class _Restorer:
         for part in self._read_parts("open", snapshot_pb2.OpenConflicts):
             for key in part.keys:
                 conflicts.open_keys[_key_from_message(key)] = key.conflict_id
+
+    def _restore_orphaned_writes(self) -> None:
+        orphans = self._state.orphaned_writes
+        for part in self._read_parts("orphan", snapshot_pb2.OrphanedWrite):
+            [write] = unpack_writes(part.write, self._state.decoder)
+            key = Key(part.domain, write.subject, write.aspect)
+            orphans[key] = (*orphans.get(key, ()), write)
+        for key, writes in orphans.items():
+            orphans[key] = tuple(sorted(writes))
 
     def _restore_confirmations(self) -> None:
         confirmations = self._state.confirmations

@@ -27,6 +27,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from google.protobuf.message import DecodeError
 
 from federation.errors import InvalidWrite
+from federation.events.causality import CausalContext, has_seen, includes
 from federation.events.chain import (
     PRUNABLE_LANES,
     PRUNED_EVENT,
@@ -36,8 +37,8 @@ from federation.events.chain import (
     is_collapsed,
     is_pruned,
 )
-from federation.events.codec import get_event_aspect, stream_from_message
-from federation.events.identifiers import Aspect, Origin, StreamId
+from federation.events.codec import context_from_messages, get_event_aspect, stream_from_message
+from federation.events.identifiers import Aspect, Origin, StreamId, as_dot
 from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2
 
@@ -75,14 +76,15 @@ class SupersededEventFinder:
     which preserves every value that was current since the cutoff.
 
     Each stream keeps its last write to a key. A restore or a revocation can remove another stream's superseding write,
-    which makes that value current again.
+    which makes that value current again. A write also stays if its successor omits part of its context (see
+    `federation.state.orphaned_writes`).
     """
 
     def __init__(self, is_prunable: Callable[[StreamId], bool], is_expired: IsExpired) -> None:
         self._is_prunable = is_prunable
         self._is_expired = is_expired
-        #: For each (domain, subject, aspect, origin), the highest sequence number superseded by an expired event.
-        self._max_superseded: dict[tuple[str, str, Aspect, Origin], int] = {}
+        #: For each (domain, subject, aspect, origin), the context of the expired event that supersedes earlier ones.
+        self._contexts: dict[tuple[str, str, Aspect, Origin], CausalContext] = {}
         #: Sequence numbers of the removable events, by stream.
         self.events: dict[StreamId, set[int]] = {}
 
@@ -100,7 +102,7 @@ class SupersededEventFinder:
         except DecodeError:
             # Keep the whole run, because an invalid event makes it impossible to determine what is superseded.
             return
-        domain, writer, max_superseded = stream.domain, stream.origin, self._max_superseded
+        domain, writer, contexts = stream.domain, stream.origin, self._contexts
         for sequence, event in zip(range(run.seal.sequence, 0, -1), reversed(events), strict=False):
             try:
                 aspect = get_event_aspect(stream, event)
@@ -108,14 +110,20 @@ class SupersededEventFinder:
                 continue
             if aspect is None or not self._is_expired(stream, event, aspect, time_ms):
                 continue
-            subject = event.subject
-            key = (domain, subject, aspect, writer)
-            superseded_up_to = max_superseded.get(key, 0)
-            if sequence <= superseded_up_to and not (event.resolves or event.unconfirmed):
+            key = (domain, event.subject, aspect, writer)
+            successor = contexts.get(key, ())
+            context: CausalContext = (as_dot((writer, event.own_seen)),) if event.own_seen else ()
+            if event.context:
+                context = tuple(sorted((*context, *context_from_messages(event.context))))
+            if includes(successor, (as_dot((writer, sequence)), *context)):
                 # Conflict resolutions and unconfirmed writes are kept, because they matter even when superseded.
-                self.events.setdefault(stream, set()).add(sequence)
-            if event.own_seen > superseded_up_to:
-                max_superseded[key] = event.own_seen
+                if not (event.resolves or event.unconfirmed or aspect.grow_only):
+                    self.events.setdefault(stream, set()).add(sequence)
+            elif event.own_seen and (
+                has_seen(successor, writer, sequence)
+                or not has_seen(successor, writer, event.own_seen)
+            ):
+                contexts[key] = context
 
 
 def prune_commits(

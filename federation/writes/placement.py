@@ -34,9 +34,10 @@ from functools import partial
 from google.protobuf.message import Message
 
 from federation.errors import NotFound, WrongState
+from federation.events.aliases import supersedes
 from federation.events.aspects import DECLARED, LINK_STATE, NODE_ASSIGNMENT, PLACEMENT
-from federation.events.causality import CausalContext, has_seen, join
-from federation.events.codec import Write, dot_to_message
+from federation.events.causality import CausalContext, join
+from federation.events.codec import Write, context_from_messages, dot_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.events.merge import Siblings, context_after
 from federation.rules.authority import AuthorityTable
@@ -634,10 +635,12 @@ def translate_context(
     origins_with_unseen_values = set()
     for sibling in sorted(proposal.siblings(new_key), key=lambda value: value.sequence):
         moved_from = sibling.event().moved_from
-        original = moved_from.dot
-        if moved_from.domain != old_key.domain or not has_seen(
-            write.context, Origin(original.controller, original.incarnation), original.sequence
-        ):
+        original = sibling._replace(
+            origin=Origin(moved_from.dot.controller, moved_from.dot.incarnation),
+            sequence=moved_from.dot.sequence,
+            context=context_from_messages(moved_from.context),
+        )
+        if moved_from.domain != old_key.domain or not supersedes(write.context, original):
             origins_with_unseen_values.add(sibling.origin)
         elif sibling.origin not in origins_with_unseen_values:
             seen_copies.append((sibling.context, sibling.dot))

@@ -348,12 +348,12 @@ class Proposal:
         if key.aspect.grow_only:
             return context or ()
         known = context_after(siblings)
-        orphans = self.state.orphaned_contexts.get(key, ())
+        orphans = self.state.orphaned_writes.get(key, ())
         if context is None:
             if not orphans and (not known or (len(known) == 1 and known[0].sequence < sequence)):
                 return known
             context = known
-        known += tuple(dot for orphan in orphans for dot in orphan)
+        known += tuple(dot for orphan in orphans for dot in orphan.context)
         size = sum(len("".join(dot.origin).encode()) + DOT_OVERHEAD_BYTES for dot in context)
         if size > MAX_CONTEXT_BYTES:
             # Inheriting invented origins could make every later write to the key too large.
@@ -365,7 +365,7 @@ class Proposal:
                 or dot.origin == self._origin
                 or self.state.received(StreamId(key.domain, dot.origin, key.aspect.lane))
             )
-        return protect(context, Dot(self._origin, sequence), known, self.wall_ms)
+        return protect(context, Dot(self._origin, sequence), siblings, known, self.wall_ms)
 
     def _is_first_write_of_request(self, write: Write) -> bool:
         """Returns whether this is the first write of a request that has an ID."""

@@ -16,13 +16,11 @@ from federation.events.identifiers import Dot, Origin
 from federation.events.incarnations import LAST_INCARNATION, get_generation
 from federation.events.merge import context_after
 from federation.rules.acceptance import CONTEXT_UNKNOWN, COUNTER_TOO_HIGH
-from federation.state.orphaned_contexts import OrphanedContexts
 from federation.writes.proposal import MAX_EVENT_BYTES, Proposal
 from federation.writes.receipt import Receipt
 from federation.writes.repair import reappend_preempted
 from federation.writes.stream_revocation import build_key_grant, decide_revocation
 from federation.writes.transfers import authority_key
-from souverix.internal.v1 import snapshot_pb2
 from souverix.internal.v1.facts_pb2 import Existence, LogRolledBack, StreamSealed
 from souverix.v1.policy_pb2 import PolicySpec
 from tests.federation_fixture import MemoryController, controller_below
@@ -273,9 +271,6 @@ def test_an_incomplete_context_gives_the_same_values_in_any_order(
         tree.region.receive(tree.zone.name, runs[number])
 
     assert [each.body().version for each in tree.region.state.siblings(POLICY)] == ["2"]
-    orphans, restored = tree.region.state.orphaned_contexts, OrphanedContexts()
-    restored.restore(snapshot_pb2.OrphanedContexts.FromString(orphans.serialize()))
-    assert restored == orphans != {}
 
 
 def test_a_deletion_does_not_inherit_a_claim(tree: Tree) -> None:

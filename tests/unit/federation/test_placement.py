@@ -8,7 +8,7 @@ from federation.errors import NotFound
 from federation.events.aspects import ACTUAL_STATE, DESIRED_STATE, EXISTENCE, PLACEMENT
 from federation.events.clock import MAX_AHEAD_MS, hlc_to_ms
 from federation.events.codec import ASPECTS
-from federation.events.identifiers import Key
+from federation.events.identifiers import Dot, Key
 from federation.events.merge import conflicting_writes
 from federation.writes.node_chains import find_placement_chains
 from federation.writes.pending_records import find_pending_timestamp_caps
@@ -445,3 +445,36 @@ def test_a_repeated_arrival_copies_no_late_write_of_the_old_zone(is_reconfigured
     assert placement.domain == (OLD if is_reconfigured else NEW)
     assert versions(root, NEW) == (set() if is_reconfigured else {"v1"})
     assert not root.state.siblings(Key(NEW, NODE, ACTUAL_STATE))
+
+
+def claim_future(thief: MemoryController, cited: MemoryController, domain: str) -> None:
+    context = (Dot(cited.identity.origin, 10**9),)
+    body = node_pb2.DesiredState(components=app("forged"))
+    thief.submit(
+        lambda p: p.write(domain, NODE, DESIRED_STATE, body, principal="", context=context)
+    )
+    cited.receive_from(thief)
+
+
+def test_a_claim_in_the_new_domain_does_not_make_copies_supersede_each_other() -> None:
+    fleet = RegionalFleet()
+    set_version(fleet.root, "root")
+    set_version(fleet.old, "region")
+    claim_future(fleet.root, fleet.old, NEW)
+
+    fleet.old.submit(lambda p: move_node(p, NODE, OLD, NEW, principal="user:alice"))
+
+    assert versions(fleet.old, NEW) == {"root", "region"}
+
+
+def test_a_late_write_with_an_inherited_claim_does_not_supersede_an_unseen_copy() -> None:
+    fleet = RegionalFleet()
+    claim_future(fleet.root, fleet.old, OLD)
+    set_version(fleet.old, "region")
+    fleet.old.submit(lambda p: move_node(p, NODE, OLD, NEW, principal="user:alice"))
+    set_version(fleet.root, "late")
+    fleet.old.receive_from(fleet.root)
+
+    fleet.old.submit(lambda p: copy_late_writes(p, NODE))
+
+    assert versions(fleet.old, NEW) == {"late", "region"}

@@ -185,3 +185,35 @@ def test_a_zone_does_not_apply_the_stream_of_a_sibling() -> None:
     for state in (tree.zone.state, tree.zone.replayed()):
         assert state.authority.get_record("sibling") is None
         assert not state.siblings(POLICY._replace(domain="sibling"))
+
+
+@pytest.mark.parametrize("case", ["revoked later", "replaced", "overwritten by the root"])
+def test_a_masked_write_is_reported_whatever_arrives_first(case: str) -> None:
+    tree = Tree()
+    root, region, zone = tree.root, tree.region, tree.zone
+    zone.write_policy(ZONE, "old")
+    region.receive_from(zone)
+    region.go_on_after(region.identity.incarnation)
+    theft, is_masked = len(region.commits), case != "overwritten by the root"
+    region.write_policy(ZONE, "stolen", principal="user:thief")
+    zone.receive_from(region)
+    if is_masked:
+        zone.write_policy(ZONE, "zone")
+    region.set_back(theft)
+    region.write_policy(ZONE, "genuine", principal="user:operator")
+    root.receive_from(region)
+    if is_masked:
+        root.receive(region.name, zone.commits[-1].runs[0])
+    root.expel(region.name)
+    if case != "revoked later":
+        root.write_policy(ZONE, "root")
+        for run in runs_of(root):
+            zone.receive(region.name, run)
+
+    stream = StreamId(ZONE, region.identity.origin, Lane.CONTROL)
+    zone.submit(lambda p: truncate(p, {stream: event_pb2.Seal()}, region.name))
+    zone.receive_from(root)
+
+    for state in (zone.state, zone.replayed()):
+        principals = {event.principal for event in state.dropped.build_record(ZONE).events}
+        assert ("user:operator" in principals) == is_masked
