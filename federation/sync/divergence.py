@@ -143,10 +143,7 @@ class DivergenceTracker:
         return any(
             state.keys.has_key(writer, key_id)
             for key_id in self.awaited_keys
-            for writer in (
-                state.controller,
-                *state.authority.list_upstream_controllers(state.controller),
-            )
+            for writer in self._scope.get_upstream_writers()
         )
 
     def _has_revalidated_events(self) -> bool:

@@ -68,6 +68,11 @@ class LinkScope:
         """Whether the child's domain is retired."""
         return self.child_domain in self.table.retired
 
+    def get_upstream_writers(self) -> set[str]:
+        """Returns this controller and its known ancestors, whose runs can have to wait for their signing keys."""
+        writers = {self.own_controller, *self.table.controllers_on_path(self.own_domain)}
+        return writers | {self.peer} if self.peer_role is PeerRole.PARENT else writers
+
     def get_branch(self) -> Collection[str]:
         """Returns the child's domain with its ancestors and descendants. No other domain is replicated on this link."""
         branch = self.table.get_branch(self.child_domain)

@@ -60,8 +60,9 @@ def receive_on_link(
     if stream in scope.postponed_streams or _must_await_recovery(proposal, scope, stream, run):
         scope.postponed_streams.add(stream)
         return Receipt.DECLINED
+    peer_is_parent = scope.peer_role is PeerRole.PARENT
     if stream.domain == scope.child_domain or stream.domain in scope.ancestors:
-        return proposal.receive(scope.peer, run, verification)
+        return proposal.receive(scope.peer, run, verification, peer_is_parent=peer_is_parent)
     if _has_collision_record(proposal, scope, stream.domain):
         scope.declined_domains.add(stream.domain)
         return Receipt.DECLINED
@@ -94,7 +95,7 @@ def receive_on_link(
     if claims:
         # Apply these claims before checking those of any other peer.
         proposal.close()
-    return proposal.receive(scope.peer, run, verification)
+    return proposal.receive(scope.peer, run, verification, peer_is_parent=peer_is_parent)
 
 
 def _must_await_recovery(

@@ -23,19 +23,24 @@ class AncestorKeys:
         #: The public keys that this commit's genesis records grant, by key generation and key ID.
         self._granted: dict[tuple[str, str], bytes] = {}
 
-    def admit(self, peer: str, stream: StreamId, run: ReceivedRun) -> bool:
-        """Returns whether a run may be stored, and remembers the root keys that it grants."""
+    def admit(self, peer: str, stream: StreamId, run: ReceivedRun, *, peer_is_parent: bool) -> bool:
+        """Returns whether a run may be stored, and remembers the root keys that it grants.
+
+        `peer_is_parent` comes from the link, because a stolen parent can truncate the records that make it an ancestor.
+        """
         state, writer = self._state, stream.origin.controller
         if writer == state.controller or state.limit(stream) is not None:
             return True  # A revocation's chain hash decides between the versions of a stream.
         domain = state.keys.find_domain(writer) or ""
         if state.authority.get_path(domain) == (domain,):
             return self._admit_from_root(peer, stream, run)
-        return (
-            state.keys.has_key(writer, run.seal.key_id)
-            or writer not in state.authority.list_upstream_controllers(state.controller)
-            or (writer == peer and self._is_generation_known(stream))
-        )
+        if state.keys.has_key(writer, run.seal.key_id):
+            return True
+        is_ancestor = writer in state.authority.list_upstream_controllers(state.controller)
+        if writer == peer and (is_ancestor or peer_is_parent):
+            # A parent without any known grant may be the root, whose genesis is in this commit.
+            return self._is_generation_known(stream) or self._admit_from_root(peer, stream, run)
+        return not is_ancestor
 
     def _is_generation_known(self, stream: StreamId) -> bool:
         """Returns whether an upstream controller has granted or revoked the stream's generation, or a later one."""

@@ -527,11 +527,17 @@ class Proposal:
     # Receiving events from peers.
 
     def receive(
-        self, peer: str, run: event_pb2.Run, verification: RunVerification | None = None
+        self,
+        peer: str,
+        run: event_pb2.Run,
+        verification: RunVerification | None = None,
+        *,
+        peer_is_parent: bool = False,
     ) -> Receipt:
         """Checks a run from `peer`, stages its new events if it is accepted, and returns the outcome.
 
-        `verification` is an earlier verification of the run, which is reused if it still applies.
+        `verification` is an earlier verification of the run, which is reused if it still applies. `peer_is_parent`
+        is true if the run arrived on the link to the parent.
 
         Raises:
             InvalidWrite: If the run is malformed or too large.
@@ -546,7 +552,7 @@ class Proposal:
         if receipt is not Receipt.ACCEPTED:
             return receipt
         received_run = ReceivedRun(run.seal, writes, verified)
-        if not self._ancestor_keys.admit(peer, stream, received_run):
+        if not self._ancestor_keys.admit(peer, stream, received_run, peer_is_parent=peer_is_parent):
             return Receipt.KEY_AWAITED
         self._heads[stream] = StreamHead(run.seal.sequence, run.seal.chain_hash)
         self._received_runs.append(_StagedRun(stream, run, previous_head))

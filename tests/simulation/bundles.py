@@ -301,8 +301,7 @@ def _apply(scope: LinkScope, runs: list[event_pb2.Run]) -> Generator[list[Decide
         return lambda p: (stream_from_message(run.stream), receive_on_link(p, scope, run))
 
     def count_upstream_keys() -> int:
-        writers = {scope.own_controller, *scope.table.controllers_on_path(scope.own_domain)}
-        return sum(map(scope.state.keys.count_keys, writers))
+        return sum(map(scope.state.keys.count_keys, scope.get_upstream_writers()))
 
     # A key's grant can follow the runs that need it, so the bundle is read again for as long as it brings new keys.
     while True:

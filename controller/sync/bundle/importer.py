@@ -533,8 +533,7 @@ class BundleImporter:
 
     def _count_upstream_keys(self, scope: LinkScope) -> int:
         """Counts the known keys of this controller and its ancestors, whose events a peer may return."""
-        writers = {scope.own_controller, *scope.table.controllers_on_path(scope.own_domain)}
-        return sum(map(self._state.keys.count_keys, writers))
+        return sum(map(self._state.keys.count_keys, scope.get_upstream_writers()))
 
     async def _apply_once(
         self,

@@ -12,10 +12,14 @@ from federation.events.codec import stream_from_message
 from federation.events.identifiers import Identity
 from federation.sync.divergence import DivergenceTracker
 from federation.sync.link_scope import LinkScope
+from federation.sync.name_claims import receive_on_link
 from federation.sync.settings import PeerRole
 from federation.writes.receipt import Receipt
-from souverix.internal.v1 import sync_pb2
+from federation.writes.repair import truncate
+from souverix.internal.v1 import event_pb2, sync_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tests.unit.federation.sealed_tree import ZONE, Tree
+from tests.unit.federation.session_wire import connected, versions
 
 
 def replace(root: MemoryController, stolen: MemoryController) -> MemoryController:
@@ -28,6 +32,12 @@ def replace(root: MemoryController, stolen: MemoryController) -> MemoryControlle
             new_host.receive(root.name, run)
     new_host.go_on()
     return new_host
+
+
+def sync(child: MemoryController, parent: MemoryController) -> None:
+    """Runs a session, and another one if the child ends the first to receive runs that waited for a key."""
+    if connected(child, parent)[0].closed:
+        connected(child, parent)
 
 
 def test_positions_are_compared_again_once_the_valid_fork_has_arrived() -> None:
@@ -79,3 +89,37 @@ def test_invented_key_occupies_no_stream_of_the_replacement_at_an_uninformed_zon
     zone.receive_from(region)
 
     assert POLICY.read(zone.state, "region", genuine.subject) == genuine.body()
+
+
+@pytest.mark.parametrize("truncated_writer", ["root", "region"])
+def test_a_zone_that_a_truncation_has_orphaned_keeps_the_replacements_streams_free(
+    truncated_writer: str,
+) -> None:
+    tree = Tree()
+    stolen, zone, domain = tree.region, tree.zone, tree.region.identity.domain
+    writer = tree.root if truncated_writer == "root" else stolen
+    ends = {each: event_pb2.Seal() for each in writer.state.own_streams()}
+    zone.submit(lambda p: truncate(p, ends, stolen.name))
+    region = replace(tree.root, stolen)
+    connected(region, tree.root)
+    stolen.identity, stolen.signer = region.identity, Ed25519Signer.generate()
+    with mock.patch("federation.writes.proposal.blocked_reason", return_value=""):
+        stolen.write_policy(domain, "forged")
+    scope = LinkScope(zone.state, ZONE, zone.name, PeerRole.PARENT, stolen.name, domain)
+    zone.submit(lambda p: receive_on_link(p, scope, stolen.commits[-1].runs[0]))
+
+    region.write_policy(domain, "genuine")
+    sync(zone, region)
+
+    assert versions(zone, domain) == {"genuine"}
+
+
+def test_a_new_zone_receives_its_declaration_from_a_replaced_region() -> None:
+    root = root_controller()
+    region = replace(root, controller_below(root, "region-control", "region"))
+    zone = MemoryController("zone-control", "zone", root.root_signer)
+    region.declare("zone", "region", zone)
+
+    sync(zone, region)
+
+    assert "zone" in zone.state.authority.records
