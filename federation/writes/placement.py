@@ -37,6 +37,7 @@ from federation.errors import NotFound, WrongState
 from federation.events.aliases import supersedes
 from federation.events.aspects import DECLARED, LINK_STATE, NODE_ASSIGNMENT, PLACEMENT
 from federation.events.causality import CausalContext, join
+from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write, context_from_messages, dot_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.events.merge import Siblings, context_after
@@ -50,7 +51,12 @@ from federation.state.moves import (
 )
 from federation.state.name_collisions import has_domain_in_scope
 from federation.state.state import FederationState
-from federation.writes.node_chains import find_placement_chains, get_next_epoch, placement_chain_id
+from federation.writes.node_chains import (
+    LAST_EPOCH,
+    find_placement_chains,
+    get_next_epoch,
+    placement_chain_id,
+)
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import aspect_pb2, assignment_pb2, event_pb2, facts_pb2
 from souverix.v1 import connectivity_pb2
@@ -379,10 +385,28 @@ def find_partial_moves(
             if (
                 is_same_node
                 and old_placement.domain == old_domain
-                and old_placement.epoch < write.body().epoch
+                and _precedes(state, old_domain, placements[old_domain], write.body())
             ):
                 partial_moves.append(write)
     return partial_moves
+
+
+def _precedes(
+    state: FederationState,
+    domain: str,
+    write: Write[facts_pb2.Placement],
+    move: facts_pb2.Placement,
+) -> bool:
+    """Returns whether a node's placement in `domain` is older than `move`.
+
+    Time decides at the last epoch. The move's own timestamp cannot be used, because copying a late write renews it.
+    """
+    placement = write.body()
+    if not placement.epoch == move.epoch == LAST_EPOCH:
+        return placement.epoch < move.epoch
+    stamp = state.effective_stamp(Key(domain, write.subject, PLACEMENT), write)
+    # Both halves of a move have the same time.
+    return placement.time != move.time and hlc_to_ms(stamp) < move.time.ToMilliseconds()
 
 
 def finish_partial_moves(proposal: Proposal, subject: str) -> None:
@@ -426,7 +450,7 @@ def find_lost_arrival(state: FederationState, subject: str) -> Write[facts_pb2.P
             if placement_chain_id(domain, other) != placement.chain_id:
                 if domain == placement.domain:
                     break  # Another node has the ID there.
-            elif other.body().epoch >= placement.epoch:
+            elif not _precedes(state, domain, other, placement):
                 break
         else:
             return move

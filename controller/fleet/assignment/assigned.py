@@ -18,6 +18,7 @@ from controller.fleet.assignment.record import (
     is_in_transit,
     list_named_revisions,
     owner_domain,
+    precedes_local_retry,
     read_assignment,
 )
 from controller.fleet.assignment.report import (
@@ -223,7 +224,7 @@ class AssignedNode:
         return (
             step is not None
             and (step.state in UNSUCCESSFUL_PHASES or step.state in BROKEN_PHASES)
-            and step.local_retries < self.assignments.histories[policy].local_retries
+            and precedes_local_retry(step, self.assignments.histories[policy].local_retries)
         )
 
     def outdated_policies(self) -> list[str]:

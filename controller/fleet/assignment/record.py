@@ -150,9 +150,14 @@ def is_withdrawable(step: Step) -> bool:
     return step.was_postponed and step.state in AWAITING_RESULT
 
 
+def precedes_local_retry(step: Step, local_retries: int) -> bool:
+    """Returns whether the 32-bit count of local retries has risen, or wrapped around, since a step started."""
+    return not 0 <= step.local_retries - local_retries < 2**31
+
+
 def is_job_step_retried(step: Step, revision: str, local_retries: int) -> bool:
     """Returns whether a job's step has failed, and was followed by a retry: a new `revision`, or a local one."""
-    is_outdated = step.revision != revision or step.local_retries < local_retries
+    is_outdated = step.revision != revision or precedes_local_retry(step, local_retries)
     return is_outdated and step.state in UNSUCCESSFUL_PHASES
 
 

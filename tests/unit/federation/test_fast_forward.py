@@ -447,3 +447,19 @@ def test_a_cut_after_a_second_restore_spares_the_replacement(tree: Tree) -> None
     reconcile(region)
 
     assert not is_revoked(region, tree.zone, key)
+
+
+def test_an_ancestors_concurrent_replacement_needs_a_revocation_of_its_own(tree: Tree) -> None:
+    root, region, zone = tree.root, tree.region, tree.zone
+    restore(region, len(region.commits))
+    region.expel(zone.name)
+    # The logs would be the same if this had happened first, and the region's clock were two hours slow.
+    root.now_ms += HOUR_MS
+    key = replace(root, zone)
+    region.receive_from(root)
+    reconcile(region)
+    assert not is_revoked(region, zone, key)
+
+    region.expel(zone.name)
+
+    assert is_revoked(region, zone, key)

@@ -167,3 +167,17 @@ def test_move_can_be_cancelled_although_its_source_is_no_longer_declared() -> No
     root.submit(lambda p: moves.advance(p, move, moves.MoveTrigger.CANCEL))
 
     assert [MovePhase(each.phase) for each in get_known_moves(root.state)] == [MovePhase.CANCELLED]
+
+
+def test_moves_get_unused_ids_after_a_stolen_predecessor_took_the_highest() -> None:
+    site = Site()
+    root, forged = site.root, site.move
+    for order_id in (2**63 - 1, 2**63, 2**64 - 1):
+        forged.order_id, forged.successor = order_id, f"forged-{order_id}"
+        root.submit(lambda p: p.write(*move_key(forged.domain, forged), forged, principal=""))
+    move = DomainMove(source="zone", parent=ROOT, successor="next")
+
+    root.submit(lambda p: moves.start_move(p, move))
+
+    assert move.order_id == 2**63 + 1
+    assert moves.reload_move(root.state, move).successor == "next"

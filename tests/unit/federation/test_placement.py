@@ -10,12 +10,13 @@ from federation.events.clock import MAX_AHEAD_MS, hlc_to_ms
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Dot, Key
 from federation.events.merge import conflicting_writes
-from federation.writes.node_chains import find_placement_chains
+from federation.writes.node_chains import LAST_EPOCH, find_placement_chains
 from federation.writes.pending_records import find_pending_timestamp_caps
 from federation.writes.placement import (
     common_ancestor,
     copy_late_writes,
     find_late_writes,
+    find_lost_arrival,
     find_partial_moves,
     find_rejected_writes,
     finish_partial_moves,
@@ -478,3 +479,31 @@ def test_a_late_write_with_an_inherited_claim_does_not_supersede_an_unseen_copy(
     fleet.old.submit(lambda p: copy_late_writes(p, NODE))
 
     assert versions(fleet.old, NEW) == {"late", "region"}
+
+
+@pytest.mark.parametrize("recovered", [(OLD,), (NEW,), (OLD, NEW)])
+def test_half_of_a_move_is_completed_at_the_last_epoch(recovered: tuple[str, ...]) -> None:
+    fleet = Fleet()
+    root, claim = fleet.root, facts_pb2.Placement(domain=OLD, epoch=LAST_EPOCH)
+    fleet.old.submit(lambda p: p.write(OLD, NODE, PLACEMENT, claim, principal="user:thief"))
+    root.receive_from(fleet.old)
+    fleet.move()
+    root.now_ms += 1_000
+    root.submit(lambda p: move_node(p, NODE, NEW, OLD, principal="user:alice"))
+    set_version(root, "v2")
+    backup = len(root.commits)
+    root.now_ms += 1_000
+    fleet.move()
+    runs = [run for run in root.commits[-1].runs if run.stream.domain in recovered]
+    root.set_back(backup)
+    root.go_on_after("1")
+    for run in runs:
+        root.receive("a peer", run)
+
+    root.submit(lambda p: finish_partial_moves(p, NODE))
+    root.submit(lambda p: repeat_lost_arrival(p, NODE))
+
+    assert {PLACEMENT.require(root.state, domain, NODE).domain for domain in (OLD, NEW)} == {NEW}
+    assert versions(root, NEW) == {"v2"}
+    assert find_lost_arrival(root.state, NODE) is None
+    assert not find_partial_moves(root.state, root.name, NODE)
