@@ -8,6 +8,7 @@ from federation.events.identifiers import Lane, StreamId
 from federation.rules.keys import KEY_SUPERSEDED
 from federation.rules.restrictions import StreamLimit
 from federation.state.data_policy import OBSERVATIONS, restricting_domain
+from federation.state.digests import list_streams
 from federation.state.name_collisions import find_domains_with_collision, is_declined
 from federation.sync.fork_search import (
     PeerPosition,
@@ -17,7 +18,31 @@ from federation.sync.fork_search import (
 )
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
+from federation.sync.verification import PeerVerification, is_compared
 from souverix.internal.v1 import sync_pb2
+from souverix.v1.verification_pb2 import MISMATCH_KIND_VALUES
+
+
+def find_suspect_positions(scope: LinkScope, verification: PeerVerification) -> set[PeerPosition]:
+    """Returns the ends of the revoked streams that could explain why the parent has different values.
+
+    Before its revocation arrives, a thief can send forged events, followed by a collapsed run with the chain hash of
+    the genuine ones. The peers' positions are then equal, and only their states differ.
+    """
+    state = scope.state
+    return {
+        PeerPosition(stream, end.last, end.chain_hash, is_suspect=True)
+        for section in verification.mismatches
+        if scope.peer_role is PeerRole.PARENT
+        and verification.verdicts[section].mismatch == MISMATCH_KIND_VALUES
+        and is_compared(scope, section)
+        for stream in list_streams(state, section)
+        if state.streams[stream].has_chain_gap
+        and (end := get_revoked_end(state, stream))
+        and 0 < end.last == state.streams[stream].applied
+        and end.chain_hash
+        and scope.is_sent(stream)
+    }
 
 
 class DivergenceTracker:

@@ -75,6 +75,8 @@ class PeerPosition(NamedTuple):
     stream: StreamId
     sequence: int
     chain_hash: bytes
+    #: True if equal hashes do not rule out a fork (see `federation.sync.divergence.find_suspect_positions`).
+    is_suspect: bool = False
 
 
 def build_peer_position(stream: StreamId, position: sync_pb2.StreamPosition) -> PeerPosition:
@@ -299,7 +301,7 @@ def compare(
     diverged_positions = []
     revoked_limits: dict[PeerPosition, StreamLimit] = {}
     for position in positions:
-        if (yield from has_position(state, position)):
+        if not position.is_suspect and (yield from has_position(state, position)):
             continue
         if (limit := get_revoked_end(state, position.stream)) is not None:
             revoked_limits[position] = limit
@@ -340,7 +342,7 @@ def compare(
     for position in diverged_positions:
         if (yield from has_position(state, position)):
             continue  # Another peer delivered the same events during the search.
-        stream, sequence, chain_hash = position
+        stream, sequence, chain_hash, _ = position
         last_sequence = forks.setdefault(stream, event_pb2.Seal()).sequence
         is_fork = last_sequence < received[stream]
         if peer_is_parent:
@@ -374,7 +376,8 @@ def compare(
         state, to_adopt, peer_is_parent=peer_is_parent
     )
     for position, limit in revoked_limits.items():
-        yield from _compare_revoked(state, peer, position, limit, result)
+        if position.stream not in result.local_truncations:
+            yield from _compare_revoked(state, peer, position, limit, result)
     return result
 
 
@@ -410,13 +413,16 @@ def _compare_revoked(
         result.withheld.add(stream)
     if not received or not revoked_end.chain_hash or position.sequence < revoked_end.last:
         return
-    if (
+    if not (
         yield from has_position(
             state, PeerPosition(stream, revoked_end.last, revoked_end.chain_hash)
         )
     ):
+        common_seal = (yield from _find_forks(state, [stream]))[stream]
+    elif position.is_suspect and (yield from _has_hidden_fork(state, stream, revoked_end.last)):
+        common_seal = event_pb2.Seal()
+    else:
         return
-    common_seal = (yield from _find_forks(state, [stream]))[stream]
     common_sequence = common_seal.sequence
     # Verify the whole fork before storing it, so that an invalid fork neither grows the log nor closes the session.
     if common_sequence == received or not (
@@ -430,6 +436,32 @@ def _compare_revoked(
     ):
         raise PeerError(f"the peer switched to a different fork of {stream} during the comparison")
     result.local_truncations[stream] = common_seal
+
+
+def _has_hidden_fork(state: FederationState, stream: StreamId, end: int) -> PeerQuery[bool]:
+    """Returns whether the peer has a different chain hash before any collapsed run among the first `end` events."""
+    query, previous = sync_pb2.FindFork(), event_pb2.Seal()
+    while previous.sequence < end:
+        run = yield from read_run(state.streams[stream].index, stream, previous.sequence + 1)
+        if previous.sequence and is_collapsed(run):
+            points = query.streams.add(stream=run.stream).points
+            points.add(sequence=previous.sequence, chain_hash=previous.chain_hash)
+        previous = run.seal
+        if len(query.streams) == STREAMS_PER_QUERY or (query.streams and previous.sequence >= end):
+            if not all(common.sequence for common in (yield from _probe(query))):
+                return True
+            query = sync_pb2.FindFork()
+    return False
+
+
+def _probe(query: sync_pb2.FindFork) -> PeerQuery[Sequence[sync_pb2.StreamPosition]]:
+    """Returns the peer's last matching probe point for each entry of a query. Raises `PeerError`."""
+    response = yield query
+    if not isinstance(response, sync_pb2.ForkFound) or len(response.streams) != len(query.streams):
+        raise PeerError(
+            "the peer did not return the last common event for every stream in the fork query"
+        )
+    return response.streams
 
 
 def _fetch_revoked(
@@ -618,12 +650,7 @@ def _find_forks(
                 sequence = index.last_sequence(run)
                 chain_hash = yield from get_chain_hash(state, search_range.stream, sequence)
                 points.points.add(sequence=sequence, chain_hash=chain_hash)
-        response = yield query
-        if not isinstance(response, sync_pb2.ForkFound) or len(response.streams) != len(batch):
-            raise PeerError(
-                "the peer did not return the last common event for every stream in the fork query"
-            )
-        for search_range, position in zip(batch, response.streams, strict=True):
+        for search_range, position in zip(batch, (yield from _probe(query)), strict=True):
             _narrow(state, search_range, position.sequence)
             if search_range.divergent - search_range.common == 1:
                 index = state.streams[search_range.stream].index

@@ -23,7 +23,7 @@ from federation.sync.acknowledgement import Acknowledgements
 from federation.sync.child_limits import ChildThrottle
 from federation.sync.comparison import LogComparison
 from federation.sync.credit import FlowControl
-from federation.sync.divergence import DivergenceTracker
+from federation.sync.divergence import DivergenceTracker, find_suspect_positions
 from federation.sync.effects import (
     Acknowledged,
     Close,
@@ -35,6 +35,7 @@ from federation.sync.effects import (
     Send,
     send_effects,
 )
+from federation.sync.fork_search import PeerPosition
 from federation.sync.handshake import build_hello, check_hello, close_if_retired
 from federation.sync.intake import (
     MAX_STREAMS,
@@ -136,6 +137,8 @@ class SyncSession:
         self._buffered_bytes = 0
         self._get_verification = get_verification
         self._verification: LinkVerification | None = None
+        #: The suspect positions that were compared at the start of this session.
+        self._suspects: set[PeerPosition] = set()
         self._announced_in_sync = False
 
     @property
@@ -421,6 +424,12 @@ class SyncSession:
             replies = self._verification.receive(
                 frame.state_report, wall_ms, is_in_sync=self._is_at_rest
             )
+            if self._find_suspects() - self._suspects:
+                message = "the states differ; reconnecting to compare revoked streams"
+                return [
+                    *send_effects(replies),
+                    *self.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, message),
+                ]
             next_step = self._continue_verifying(now_ms, hlc_timestamp) if was_verifying else []
             return [*send_effects(replies), *next_step]
         return [Deliver(frame)]
@@ -474,10 +483,16 @@ class SyncSession:
         if not message.last:
             return []
         self._transition(SyncTrigger.POSITIONED)
-        if positions := self._divergence.to_compare:
+        self._suspects = self._find_suspects()
+        if positions := [*self._divergence.to_compare, *sorted(self._suspects)]:
             self._buffered_frames = []
             return [Compare(positions)]
         return self._start_streaming(now_ms)
+
+    def _find_suspects(self) -> set[PeerPosition]:
+        if self._get_verification is None:
+            return set()
+        return find_suspect_positions(self.scope, self._get_verification(self.peer))
 
     def _start_streaming(self, now_ms: int) -> list[Effect]:
         if self._get_verification is not None:

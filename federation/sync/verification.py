@@ -13,7 +13,8 @@ Each side sends its digests, over a link or in a bundle. The receiver reaches a 
 The history lets a controller that writes continuously check a peer that is always a little behind. Only one side can
 compare in that case, so the peers also exchange their verdicts.
 
-A verdict is only reported. It never changes the state, because the peer may be the one that is wrong, or may be lying.
+A verdict alone never changes the state, because the peer may be the one that is wrong, or may be lying. It is reported,
+and can start a fork search (`federation.sync.divergence.find_suspect_positions`).
 """
 
 from __future__ import annotations

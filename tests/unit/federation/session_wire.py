@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Generator, Iterable
+from collections.abc import Callable, Generator, Iterable
 from typing import Any
 
 from federation.events.aspects import NODE_SPEC, POLICY
@@ -24,6 +24,7 @@ from federation.sync.name_claims import receive_on_link
 from federation.sync.outbox import ReadLog
 from federation.sync.session import SyncSession
 from federation.sync.settings import PeerRole, SyncSessionSettings
+from federation.sync.verification import PeerVerification
 from federation.writes.receipt import Receipt
 from federation.writes.repair import adopt
 from souverix.internal.v1 import event_pb2, sync_pb2
@@ -45,6 +46,8 @@ class Side:
         controller: MemoryController,
         peer: MemoryController,
         role: PeerRole,
+        get_verification: Callable[[str], PeerVerification] | None = None,
+        /,
         **settings: object,
     ) -> None:
         self.controller = controller
@@ -58,6 +61,7 @@ class Side:
                 peer_role=role,
                 **{"peers": {peer.name: peer.identity.domain}, **settings},  # type: ignore[arg-type]
             ),
+            get_verification,
         )
         self.outgoing: deque[bytes] = deque()
         self.sent: list[sync_pb2.Frame] = []

@@ -1,0 +1,97 @@
+"""Forged events that a collapsed run connects to a revocation's chain hash are replaced by the parent's version."""
+
+from __future__ import annotations
+
+import pytest
+
+from federation.events.aspects import NODE_SPEC
+from federation.events.chain import PRUNED_EVENT
+from federation.state.digests import Section
+from federation.sync.settings import PeerRole
+from federation.sync.verification import DigestHistory, PeerVerification, Verdict
+from federation.writes.repair import truncate
+from souverix.v1.verification_pb2 import MISMATCH_KIND_VALUES
+from tests.federation_fixture import MemoryController
+from tests.unit.federation.sealed_tree import ZONE, Tree
+from tests.unit.federation.session_wire import Side, exchange, write_node
+
+SECTION = Section(ZONE, NODE_SPEC.lane)
+
+
+def forge(stolen: MemoryController, genuine_at: MemoryController, victim: MemoryController) -> None:
+    """Gives two controllers different events that end in the same chain hash."""
+    write_node(stolen, ZONE, size=1)
+    theft = len(stolen.commits)
+    for size in (2, 3):
+        write_node(stolen, ZONE, size)
+    genuine_at.receive_from(stolen)
+    [last_run] = stolen.commits[-1].runs
+    del stolen.commits[theft:]
+    stolen.state = stolen.replayed()
+    write_node(stolen, ZONE, size=9)
+    victim.receive_from(stolen)
+    last_run.events[0] = PRUNED_EVENT
+    victim.receive(stolen.name, last_run)
+
+
+def verify(
+    child: MemoryController, parent: MemoryController, verification: PeerVerification
+) -> Side:
+    """Runs a session with state verification, and returns the child's side."""
+    at_parent = new_verification(parent)
+    below = Side(child, parent, PeerRole.PARENT, lambda _: verification)
+    above = Side(parent, child, PeerRole.CHILD, lambda _: at_parent)
+    for side in (below, above):
+        side.carry_out(side.session.on_open(side.now_ms, side.clock))
+    exchange(below, above)
+    return below
+
+
+def new_verification(controller: MemoryController) -> PeerVerification:
+    return PeerVerification(DigestHistory(controller.state), lambda: None)
+
+
+@pytest.mark.parametrize("case", ["lagging child", "rolled-back parent"])
+def test_a_mismatch_reveals_and_repairs_the_hidden_fork(case: str) -> None:
+    tree = Tree()
+    root = tree.root
+    if case == "lagging child":
+        stolen, victim = tree.region, tree.zone
+        parent = MemoryController(stolen.name, stolen.identity.domain, root.root_signer, "2")
+    else:
+        stolen, victim, parent = tree.zone, tree.region, root
+    forge(stolen, root, victim)
+    root.expel(stolen.name)
+    for each in {parent, victim} - {root}:
+        for run in (run for commit in root.commits for run in commit.runs):
+            each.receive(root.name, run)
+    assert len(NODE_SPEC.require(victim.state, ZONE, "nodes/n1").display_name) == 9
+    verification = new_verification(victim)
+
+    assert verify(victim, parent, verification).closed
+    found = verify(victim, parent, verification).comparison
+    assert found is not None
+    victim.submit(lambda p: truncate(p, found.local_truncations, parent.name, found.adopted_offset))
+
+    assert len(NODE_SPEC.require(victim.state, ZONE, "nodes/n1").display_name) == 3
+    assert victim.state.dropped.build_record(ZONE).count == 1
+    verification = new_verification(victim)
+    assert verify(victim, parent, verification).session.is_in_sync
+    assert not verification.mismatches
+
+
+def test_a_mismatch_without_a_fork_drops_nothing() -> None:
+    tree = Tree()
+    root, region = tree.root, tree.region
+    forge(tree.zone, tree.observer(), region)
+    root.receive_from(region)
+    root.expel(tree.zone.name)
+    region.receive_from(root)
+    verification = new_verification(region)
+    verification.verdicts[SECTION] = Verdict(1, MISMATCH_KIND_VALUES)
+    verification.mismatches.add(SECTION)
+
+    side = verify(region, root, verification)
+
+    assert "find_fork" in side.kinds_sent()
+    assert side.session.is_in_sync
