@@ -7,6 +7,7 @@ from unittest import mock
 
 import pytest
 
+from controller.fleet.assignment.assigned import Assignments
 from controller.fleet.assignment.record import (
     LAST_GENERATION,
     Assignment,
@@ -24,6 +25,7 @@ from souverix.internal.v1.facts_pb2 import Placement
 from souverix.v1 import controller_pb2, node_pb2
 from tests.fleet import theft
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
+from tests.fleet.node_config import config_of
 from tests.fleet.replication import assert_log_verifies, create_policy, policies
 
 #: Time after which a waiting stream has an attention item.
@@ -170,6 +172,47 @@ def test_a_node_does_not_wait_for_an_assignment_from_a_revoked_mover(fleet: Flee
     theft.rebuild(fleet, region)
 
     assert not is_in_transit(theft.replica_of(zone).state, "zone", NODE, Assignment())
+
+
+@pytest.mark.parametrize("case", ["unchanged", "rewritten", "moved"])
+def test_a_node_does_not_wait_for_revisions_that_a_thief_invented(fleet: Fleet, case: str) -> None:
+    root, region = fleet.root, fleet.add_controller("region", level="regional")
+    zone = fleet.add_controller("zone", region)
+    node = fleet.add_node("edge", zone)
+    root.ctl(
+        "create policy global/app --config app:port=1 --max-unavailable 1 --soak-time 1s --yes"
+    )
+    fleet.advance(seconds=20)
+    invented = "999999-00000000"
+    forged = Assignment(
+        pins={"domains/global/policies/app": invented, "domains/global/policies/a": invented},
+        required_revisions={"domains/global/policies/b": invented},
+        revision_times_ms={invented: 2**62},
+    )
+    theft.commit(
+        fleet, region, lambda p: p.write("zone", NODE, NODE_ASSIGNMENT, forged, principal="")
+    )
+    if case == "rewritten":
+        theft.commit(
+            fleet,
+            zone,
+            lambda p: write_assignment(p, "zone", NODE, read_assignment(p, "zone", NODE), ""),
+        )
+    root.ctl("set policy global/app --config app:port=2 --yes")
+    fleet.advance(seconds=20)
+    assert config_of(node) == {"port": 1}
+
+    theft.rebuild(fleet, region)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+
+    assert config_of(node) == {"port": 2}
+    if case == "moved":
+        sibling = fleet.add_controller("sibling")
+        root.ctl("set placement edge --domain sibling")
+        fleet.advance(seconds=5)
+        moved = Assignments(theft.replica_of(sibling).state, "sibling").read_node(NODE)
+        assert moved.record.pins
+        assert not moved.blocker
 
 
 @pytest.mark.parametrize("is_air_gapped", [False, True])

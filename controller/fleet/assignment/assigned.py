@@ -15,6 +15,7 @@ from controller.fleet.assignment.record import (
     EXCLUSION_PREFIX,
     ON_TRACK,
     find_step,
+    has_revoked_writer,
     is_in_transit,
     list_named_revisions,
     owner_domain,
@@ -326,6 +327,8 @@ class AssignedNode:
         for policy, revision_id in list_named_revisions(self.record):
             time_ms = record.revision_times_ms.get(revision_id)
             if self.assignments.is_awaiting_replication(policy, revision_id, time_ms):
+                if has_revoked_writer(self.facts, self.domain, self.subject, record):
+                    break  # An invented revision never arrives.
                 return _build_missing_revision_message(policy, revision_id)
         return ""
 

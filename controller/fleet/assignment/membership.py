@@ -16,10 +16,14 @@ from typing import Any
 
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.record import (
+    EXCLUSION_PREFIX,
     LAST_GENERATION,
     Assignment,
     drop_steps,
+    has_revoked_writer,
+    is_revision_known,
     owner_domain,
+    update_earlier_writers,
     write_assignment,
 )
 from controller.fleet.assignment.rules import id_or_empty
@@ -145,7 +149,12 @@ def _get_assignment_after_move(
     # The node's records have not been copied to the new domain yet.
     node.declaration = old_node.declaration._replace(domain=new_domain)
     earlier_generation = node.record.generation
+    stored_record = deepcopy(old_node.record)
+    if has_revoked_writer(state_view, old_domain, subject, stored_record):
+        _replace_unknown_pins(old_node)  # The new domain may never learn of the revocation.
     record = node.record = deepcopy(old_node.record)
+    record.required_revisions.clear()
+    update_earlier_writers(state_view, old_domain, subject, record)
     common_domains = set(path_to(state_view, old_domain)) & set(path_to(state_view, new_domain))
     if is_successor:
         _rename_policies(record, old_domain, new_domain)
@@ -159,17 +168,25 @@ def _get_assignment_after_move(
         policy for policy in node.assignments.staged if owner_domain(policy) not in common_domains
     ]
     pin_stable(node, added_policies)
-    record.required_revisions.clear()
     for policy, history in old_node.assignments.histories.items():
         if policy in node.assignments.histories and any(
             old_node.is_selected_by(policy, revision.id) for revision in history.revisions
         ):
             record.required_revisions[policy] = id_or_empty(history.latest)
     node.update_revision_times()
-    if record == old_node.record and not earlier_generation:
+    if record == stored_record and not earlier_generation:
         return None
     record.generation = min(max(record.generation, earlier_generation) + 1, LAST_GENERATION)
     return record
+
+
+def _replace_unknown_pins(node: AssignedNode) -> None:
+    """Pins the stable revision instead of each revision that this controller does not have."""
+    for policy, pin in list(node.record.pins.items()):
+        if not is_revision_known(node.facts, policy, pin.removeprefix(EXCLUSION_PREFIX)):
+            del node.record.pins[policy]
+            if policy in node.assignments.staged:
+                pin_stable(node, [policy])
 
 
 def _rename_policies(record: Assignment, source: str, successor: str) -> None:

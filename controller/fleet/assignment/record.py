@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
 from typing import Final
 
@@ -14,8 +14,9 @@ from controller.fleet.assignment.states import (
     StepPhase,
 )
 from controller.fleet.domain_rules import path_to
+from controller.fleet.revisions.marks import RolloutId
 from controller.fleet.state_view import StateView, committed_state
-from federation.events.aspects import NODE_ASSIGNMENT, PLACEMENT
+from federation.events.aspects import NODE_ASSIGNMENT, PLACEMENT, POLICY_REVISION
 from federation.events.identifiers import Key, StreamId
 from federation.writes.proposal import Proposal
 from souverix.formatting import enum_field_name
@@ -69,6 +70,9 @@ def read_assignment(state_view: StateView, domain: str, subject: str) -> Assignm
             if source in record.pins:
                 merged_record.pins[source] = record.pins[source]
     merged_record.steps.extend(sorted(latest_steps.values(), key=_recency_key))
+    merged_record.earlier_writers.update(
+        _keep_earliest(writer for record in records for writer in record.earlier_writers.items())
+    )
     for _, revision_id in list_named_revisions(merged_record):
         for record in records:
             if revision_id in record.revision_times_ms:
@@ -80,6 +84,47 @@ def list_named_revisions(record: Assignment) -> list[tuple[str, str]]:
     """Returns the policy and ID of each pinned, excluded or required revision."""
     entries = sorted((*record.pins.items(), *record.required_revisions.items()))
     return [(policy, revision.removeprefix(EXCLUSION_PREFIX)) for policy, revision in entries]
+
+
+def is_revision_known(state_view: StateView, policy: str, revision_id: str) -> bool:
+    """Returns whether this controller has a revision of the policy with the given resource name."""
+    rollout = RolloutId(owner_domain(policy), policy.rpartition("/")[2], revision_id)
+    return state_view.winner(Key(rollout.owner, rollout.subject, POLICY_REVISION)) is not None
+
+
+def has_revoked_writer(
+    state_view: StateView, domain: str, subject: str, record: Assignment
+) -> bool:
+    """Returns whether the unknown revisions in a node's assignment may be the invention of a revoked controller."""
+    restrictions = committed_state(state_view).validity.restrictions
+    return any(
+        incarnation <= restrictions.revoked_incarnation(controller)
+        for controller, incarnation in _iter_writers(state_view, domain, subject, record)
+    )
+
+
+def update_earlier_writers(
+    state_view: StateView, domain: str, subject: str, record: Assignment
+) -> None:
+    """Records the stored assignment's writers in its successor `record`, if that names an unknown revision."""
+    if all(is_revision_known(state_view, *named) for named in list_named_revisions(record)):
+        record.ClearField("earlier_writers")
+    else:
+        writers = _iter_writers(state_view, domain, subject, record)
+        record.earlier_writers.update(_keep_earliest(writers))
+
+
+def _iter_writers(
+    state_view: StateView, domain: str, subject: str, record: Assignment
+) -> Iterator[tuple[str, str]]:
+    yield from record.earlier_writers.items()
+    for write in state_view.siblings(Key(domain, subject, NODE_ASSIGNMENT)):
+        yield write.origin.controller, write.origin.incarnation
+
+
+def _keep_earliest(writers: Iterable[tuple[str, str]]) -> dict[str, str]:
+    """Returns the lowest incarnation of each controller."""
+    return dict(sorted(writers, reverse=True))
 
 
 def _normalize_states(record: Assignment) -> Assignment:
@@ -105,6 +150,7 @@ def write_assignment(
 ) -> None:
     """Increments the generation of `record`, and adds the record to the proposal as the node's assignment."""
     record.generation = min(record.generation + 1, LAST_GENERATION)
+    update_earlier_writers(proposal, domain, subject, record)
     if record.replaced_steps:
         open_ids = {step.id for step in record.steps if step.state in AWAITING_RESULT}
         for step_id in record.replaced_steps.keys() - open_ids:
