@@ -4,11 +4,15 @@ import json
 import sqlite3
 from base64 import b64decode
 from contextlib import closing
+from copy import deepcopy
+from datetime import UTC, datetime
 from unittest import mock
 
 import pytest
 
 from controller.features.rotation.reconciler import RotationReconciler
+from controller.fleet.trust import read_domain_trust, trust_key
+from controller.pki.key_store import KeyStore
 from souverix.agent.v1.nodelink_pb2 import Fence
 from souverix.client.errors import ClientError
 from souverix.client.pin_files import open_pin_file
@@ -18,9 +22,10 @@ from souverix.node.logs import EventLog
 from souverix.node.main import main as souverix_node
 from souverix.trust.anchors import get_ca_refs
 from souverix.trust.ca_pins import CaPins, CaRef
-from souverix.trust.certificates import parse_der
+from souverix.trust.certificates import parse_der, to_der
 from souverix.trust.errors import CertificateRejected
 from souverix.trust.files import TrustFiles
+from souverix.trust.keys import new_tls_key
 from tests.fleet import theft
 from tests.fleet.fleet import RECONNECT_TIME_S, Controller, Fleet
 from tests.fleet.node_config import config_of
@@ -263,20 +268,23 @@ def test_a_sites_own_user_rejects_its_former_domain(fleet: Fleet, zone: Controll
     fleet.ctl("--context", "after", "auth", "whoami")
 
 
-@pytest.mark.parametrize("is_rolled_back", [False, True])
+@pytest.mark.parametrize("rotation", ["preparing", "rolled back", "voided"])
 def test_a_stolen_child_gains_nothing_when_its_rotating_parent_is_signed_again(
-    fleet: Fleet, is_rolled_back: bool
+    fleet: Fleet, rotation: str
 ) -> None:
     region, path = fleet.add_controller("region", level="regional"), ("global", "region", "zone")
     fleet.add_controller("zone", region)
+    since = theft.mark_time(fleet)
     region.ctl("pki rotation start zone")
     fleet.advance(seconds=30)
     (_, next_cas), pins = read_ca_refs(fleet.root, *path), CaPins()
     pins.learn((*next_cas, CaRef("site", 4, "replacement")))
-    if is_rolled_back:
+    if rotation != "preparing":
         for step in ("switch --force", "rollback", "finish --force"):
             region.ctl(f"pki rotation {step} zone")
             fleet.advance(seconds=10)
+    if rotation == "voided":
+        theft.revoke(fleet, region, since)
 
     theft.rebuild(fleet, region)
     fleet.advance(seconds=RECONNECT_TIME_S)
@@ -284,3 +292,25 @@ def test_a_stolen_child_gains_nothing_when_its_rotating_parent_is_signed_again(
     for cas in read_ca_refs(fleet.root, *path):
         assert pins.accepts((*cas, CaRef("site", 4, "next")))
         assert not pins.accepts((*cas, CaRef("site", 3, "stolen")))
+
+
+def test_a_planted_withdrawn_ca_does_not_outrank_the_zones_children(fleet: Fleet) -> None:
+    region, now = fleet.add_controller("region", level="regional"), datetime.now(UTC)
+    fleet.add_controller("zone", region)
+    stolen_ca = KeyStore(region.data_dir).load_ca(now)
+    trust = read_domain_trust(theft.replica_of(region).state, "zone")
+    assert stolen_ca is not None
+    assert trust is not None
+    planted = stolen_ca.issue_successor(new_tls_key().public_key(), trust.certificates[0], now)
+    record, pins = deepcopy(trust.fact), CaPins()
+    record.withdrawn.add(certificate=to_der(planted)).withdraw_time.FromDatetime(now)
+    theft.commit(fleet, region, lambda p: p.write(*trust_key("zone"), record, principal=""))
+    false_site = (*get_ca_refs((planted, *stolen_ca.certificates)), CaRef("site", 99, "false"))
+    pins.learn(false_site)
+
+    theft.rebuild(fleet, region)
+    fleet.advance(seconds=RECONNECT_TIME_S)
+
+    [cas] = read_ca_refs(fleet.root, "global", "region", "zone")
+    pins.require((*cas, CaRef("site", 3, "genuine")))
+    assert not pins.accepts(false_site)

@@ -16,7 +16,7 @@ from functools import partial
 
 from cryptography import x509
 
-from controller.features.rotation import orphans, phases
+from controller.features.rotation import alternate_keys, orphans, phases
 from controller.features.rotation.status import read_pending_csr, report_key
 from controller.features.rotation.stragglers import StragglerSearch
 from controller.fleet.audit.entries import write_audit
@@ -55,7 +55,7 @@ from souverix.trust.certificates import (
     to_der,
 )
 from souverix.trust.errors import KeyUnavailable
-from souverix.trust.generations import get_generation
+from souverix.trust.generations import get_alternate_keys
 from souverix.trust.keys import TlsKey, new_tls_key, public_key_hash, to_pem
 
 _log = logging.getLogger(__name__)
@@ -276,25 +276,34 @@ class RotationReconciler(Reconciler[str]):
             ca_record = phases.add_signed_ca(trust, successor)
         elif own_trust is not None and own_trust.rotation.id:
             ca_record.certificates[:] = [
-                to_der(
-                    cert
-                    if find_issuer(cert, [ca.certificate])
-                    or self._is_revoked_or_withdrawn(trust, cert)
-                    else await issuer.sign(
-                        partial(
-                            ca.issue_successor, alternate_keys=_list_alternate_keys(trust, cert)
-                        ),
-                        cert.public_key(),
-                        cert,
-                        issuer.now(),
-                    )
-                )
+                to_der(await self._sign_again(issuer, ca, trust, cert))
                 for cert in trust.certificates
             ]
         return (
             None
             if ca_record == trust.fact
             else partial(self._publish, expected=trust, ca_record=ca_record)
+        )
+
+    async def _sign_again(
+        self, issuer: Issuer, ca: IssuingCa, trust: DomainTrust, certificate: x509.Certificate
+    ) -> x509.Certificate:
+        """Re-signs a child's valid CA, unless `ca` has already issued it with the correct alternate keys."""
+        is_issued = find_issuer(certificate, [ca.certificate]) is not None
+        keys = (
+            list(map(bytes.fromhex, get_alternate_keys(certificate)))
+            if is_issued
+            else alternate_keys.list_recorded_keys(trust, certificate)
+        )
+        corrected_keys = alternate_keys.correct_keys(self.state, trust, certificate, keys)
+        is_current = is_issued and corrected_keys == keys
+        if is_current or self._is_revoked_or_withdrawn(trust, certificate):
+            return certificate
+        return await issuer.sign(
+            partial(ca.issue_successor, alternate_keys=corrected_keys),
+            certificate.public_key(),
+            certificate,
+            issuer.now(),
         )
 
     def _is_revoked_or_withdrawn(self, trust: DomainTrust, certificate: x509.Certificate) -> bool:
@@ -329,10 +338,12 @@ class RotationReconciler(Reconciler[str]):
             trust for trust in trust_on_path(self.state, self._domain) if trust.rotation.id
         ]
         report, previous_report = TrustReport(), key.read(self.state)
+        own_ca = None
         with suppress(CaUnavailable):
             own_ca = self._issuer.current_ca().certificate if self._issuer else None
-            if own_ca and orphans.is_orphaned(self.state, self._domain, own_ca):
-                report.orphaned_ca = to_der(own_ca)
+        if own_ca and orphans.is_orphaned(self.state, self._domain, own_ca):
+            report.orphaned_ca = to_der(own_ca)
+        report.used_ca_keys[:] = alternate_keys.list_used_keys(self.state, self._domain, own_ca)
         for trust in trust_records:
             rotation = trust.rotation
             progress = report.rotations.add(
@@ -369,16 +380,6 @@ class RotationReconciler(Reconciler[str]):
 
     def _write_report(self, proposal: Proposal, report: TrustReport) -> None:
         proposal.write(*report_key(self._domain), report, principal=self.principal)
-
-
-def _list_alternate_keys(trust: DomainTrust, ca: x509.Certificate) -> list[bytes]:
-    """Returns the hashes of the other keys in the planned rotations of `ca`, including those that have ended."""
-    keys = {
-        compute_certificate_key_hash(other)
-        for other in trust.known_cas
-        if get_generation(other) == get_generation(ca)
-    }
-    return sorted(filter(trust.is_uncompromised_key, keys - {compute_certificate_key_hash(ca)}))
 
 
 async def _generate_next_key(issuer: Issuer, trust: DomainTrust) -> TlsKey:
