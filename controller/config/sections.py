@@ -178,7 +178,8 @@ class TlsSection:
     #: PEM file containing the certificate chain. Set it together with `key` and `roots` as an alternative to
     #: `directory`.
     certificate: str = ""
-    #: PEM file containing the private key. If it differs from `certificate`, you must renew the certificate yourself.
+    #: PEM file containing the private key. Unless this is the same file as `certificate`, you must renew the
+    #: certificate yourself.
     key: str = ""
     #: PEM file containing the trusted root CAs.
     roots: str = ""

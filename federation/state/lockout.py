@@ -15,8 +15,8 @@ LOCKOUT_SUFFIX = " was revoked, and has not been replaced"
 
 #: A thief can revoke a site's parent. The site then needs a newly endorsed key to trust the bundle that voids this.
 VOIDED_REVOCATION_ADVICE = (
-    "if that revocation was voided upstream, give the parent a new key with "
-    "`souverixctl federation change-key`"
+    "if that revocation was voided upstream, change the parent's signing key with "
+    "`souverixctl federation change-key`, and export a new bundle"
 )
 
 

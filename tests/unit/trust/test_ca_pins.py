@@ -145,6 +145,11 @@ def test_an_address_follows_a_moved_site_but_never_returns_to_its_former_domain(
         contact(ZONE, pins, previous=moved)
 
 
+def test_a_client_that_knows_only_a_moved_sites_replacement_rejects_the_former_domain() -> None:
+    with pytest.raises(CertificateRejected, match="was the controller"):
+        contact(ZONE, CaPins(), previous=authority_below(REBUILT, "moved", NOW, 2))
+
+
 def test_a_client_rejects_a_domain_that_it_cannot_pin(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("souverix.trust.ca_pins.MAX_PINS", 1)
     with pytest.raises(CertificateRejected, match="too many domains"):
