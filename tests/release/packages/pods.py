@@ -6,11 +6,14 @@ stands in for the image. Pods share the host's network, so their listeners get f
 
 from __future__ import annotations
 
+import base64
+import io
 import os
 import re
 import shlex
 import subprocess
 import sys
+import tarfile
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -31,6 +34,9 @@ IMAGE = (
     str(Path(__file__).resolve().parents[3]),
 )
 
+#: The volume that a container runtime mounts under `/dev` in every pod.
+SHARED_MEMORY = "shm"
+
 
 class Pod:
     """One pod of a StatefulSet. Its volumes are in `directory`, and persist across starts."""
@@ -47,7 +53,7 @@ class Pod:
         """Runs the init containers, and starts the main one. `files` has each Secret and ConfigMap by name."""
         self._spec = stateful_set["spec"]["template"]["spec"]
         claims = [claim["metadata"] for claim in stateful_set["spec"]["volumeClaimTemplates"]]
-        for volume in (*claims, *self._spec["volumes"]):
+        for volume in (*claims, *self._spec["volumes"], {"name": SHARED_MEMORY}):
             path = self.directory / volume["name"]
             path.mkdir(parents=True, exist_ok=True)
             os.chown(path, 0, self._spec["securityContext"]["fsGroup"])
@@ -67,6 +73,19 @@ class Pod:
         )
         assert done.returncode == 0, done.stderr.decode()
         return done.stdout.decode()
+
+    def copy_in(self, container_name: str, source: Path, target: Path) -> None:
+        """Copies a file or directory into the pod with `tar`, as `kubectl cp` does."""
+        archive = io.BytesIO()
+        with tarfile.open(fileobj=archive, mode="w") as tar:
+            tar.add(source, target.name)
+        self.execute(container_name, ["tar", "-xC", str(target.parent)], archive.getvalue())
+
+    def copy_out(self, container_name: str, source: Path, target: Path) -> None:
+        """Copies a directory out of the pod."""
+        encoded = self.execute(container_name, ["sh", "-c", f"tar -cC {source} . | base64"])
+        target.mkdir(exist_ok=True)
+        subprocess.run(["tar", "-xoC", target], input=base64.b64decode(encoded), check=True)
 
     def _project(self, volume: Path, files: Mapping[str, bytes], mode: int) -> None:
         """Writes files behind symbolic links, as the kubelet does."""
@@ -100,6 +119,7 @@ class Pod:
             for mount in container["volumeMounts"]
         ]
         mounts += [(Path(path), path, "ro") for path in IMAGE if Path(path).exists()]
+        mounts.append((self.directory / SHARED_MEMORY, f"/dev/{SHARED_MEMORY}", "rw"))
         steps = [
             ["mount", "--mkdir", "--types=tmpfs", "--options=mode=755", "image", str(root)],
             *(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import shutil
 import subprocess
@@ -33,7 +34,7 @@ pytestmark = [
 
 CHART = Path(__file__).resolve().parents[3] / "deploy" / "helm" / "souverix"
 REGION = "region-a"
-SERVER_NAME = f"{REGION}.global.{TRUST_DOMAIN}"
+SERVER_NAMES = {"global": f"global.{TRUST_DOMAIN}", REGION: f"{REGION}.global.{TRUST_DOMAIN}"}
 
 
 def read_commands(section: str) -> list[str]:
@@ -41,35 +42,26 @@ def read_commands(section: str) -> list[str]:
 
 
 class Release:
-    """A region with new keys, two replicas and an external etcd."""
+    """A controller with a new signing key, two replicas and an external etcd. The caller creates its `ca` directory."""
 
-    def __init__(
-        self,
-        federation: LocalFederation,
-        directory: Path,
-        starter: ProcessStarter,
-        *ca_options: str,
-    ) -> None:
-        self._federation, self.directory, self._starter = federation, directory, starter
+    def __init__(self, domain: str, directory: Path, starter: ProcessStarter, ctl: Ctl) -> None:
+        self._domain, self.directory, self._starter = domain, directory, starter
         self._processes: list[RunningProcess] = []
         self._etcd_port = free_port()
+        self.settings: dict[str, object] = {
+            "controller": {"id": f"{domain}-control", "domain": domain}
+        }
         self.pods = [
             Pod(name, directory / "volumes" / name, starter)
-            for name in (f"{REGION}-controller-{number}" for number in range(2))
+            for name in (f"{domain}-controller-{number}" for number in range(2))
         ]
-        self.ctl = Ctl.at(federation, "global", SOUVERIX_SERVER_NAME=SERVER_NAME)
+        self.ctl = ctl
         self.ctl.server = ",".join(pod.addresses[7400] for pod in self.pods)
         for secret in ("keys", "etcd"):
             (directory / secret).mkdir(parents=True)
-        key, parent_ca = (
-            directory / "keys" / "signing-key.pem",
-            federation.certificates.authority("global"),
-        )
+        key = directory / "keys" / "signing-key.pem"
         run_controller("keygen", "--out", key)
         self.public_key = Ed25519Signer.load(key).public_key.hex()
-        self.ctl(
-            "pki", "issue-ca", REGION, "--ca-dir", parent_ca, "--out", directory / "ca", *ca_options
-        )
         create_certificate = (
             "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=etcd "
             "-addext subjectAltName=IP:127.0.0.1 -keyout tls.key -out tls.crt"
@@ -77,33 +69,23 @@ class Release:
         subprocess.run(create_certificate.split(), cwd=directory / "etcd", check=True)
         shutil.copy(directory / "etcd" / "tls.crt", directory / "etcd" / "ca.crt")
 
-    def start(self, *, maintenance: bool = False) -> None:
+    def start(self, *, maintenance: bool = False, replicas: int = 2) -> None:
         """Installs or upgrades the release."""
         self.stop()
         self._start_etcd()
-        parent = load_config(self._federation.config_path("global"))
-        settings = {
-            "controller": {"id": f"{REGION}-control", "domain": REGION},
-            "trust": {"root_public_key": parent.trust.root_public_key},
-            "parent": {
-                "controller": parent.controller.id,
-                "addresses": self._federation.addresses("global"),
-            },
-            "log": {"lease_ttl_s": parent.log.lease_ttl_s},
-            "backup": {"encrypt_to": parent.backup.encrypt_to},
-        }
         values = {
             "controller": {
                 "keySecret": "keys",
                 "caSecret": "ca",
-                "serverName": SERVER_NAME,
+                "serverName": SERVER_NAMES[self._domain],
+                "replicas": replicas,
                 "maintenance": maintenance,
-                "settings": settings,
+                "settings": self.settings,
             },
             "etcd": {"endpoints": [f"127.0.0.1:{self._etcd_port}"], "tlsSecret": "etcd"},
         }
         manifest = subprocess.check_output(
-            [find_program("helm"), "template", REGION, CHART, "--values=-"],
+            [find_program("helm"), "template", self._domain, CHART, "--values=-"],
             input=yaml.safe_dump(values),
             text=True,
         )
@@ -113,10 +95,10 @@ class Release:
             secret: {file.name: file.read_bytes() for file in (self.directory / secret).iterdir()}
             for secret in ("keys", "ca", "etcd")
         }
-        files[f"{REGION}-controller"] = {
+        files[f"{self._domain}-controller"] = {
             name: text.encode() for name, text in objects["ConfigMap"]["data"].items()
         }
-        for pod in self.pods:
+        for pod in self.pods[:replicas]:
             self._processes.append(pod.start(objects["StatefulSet"], files))
             if not maintenance:
                 self._processes[-1].wait_for_port(int(pod.addresses[7400].partition(":")[2]))
@@ -137,15 +119,23 @@ class Release:
         while self._processes:
             self._processes.pop().stop()
 
+    def stop_first_pod(self) -> None:
+        self._processes.pop(1).stop()
+
     def follow_guide(self, section: str, pod: Pod) -> str:
-        """Runs a section's `kubectl` commands for one pod, and returns their output."""
+        """Runs a section's commands for one pod, and returns their output."""
         output = ""
         for line in read_commands(f"deploy/automation.md#{section}"):
-            command, _, input_file = line.replace(self.pods[0].name, pod.name).partition(" < ")
+            command, _, input_file = re.sub(r"[\w-]+-controller-0", pod.name, line).partition(" < ")
             match shlex.split(command):
                 case ["kubectl", "cp", source, target, "--container", container]:
-                    copy = ["dd", f"of={target.removeprefix(f'{pod.name}:')}"]
-                    pod.execute(container, copy, (self.directory / source).read_bytes())
+                    if remote := target.partition(f"{pod.name}:")[2]:
+                        pod.copy_in(container, self.directory / source, Path(remote))
+                    else:
+                        remote = source.removeprefix(f"{pod.name}:")
+                        pod.copy_out(container, Path(remote), self.directory / target)
+                case ["chmod", *words]:
+                    subprocess.run(["chmod", *words], cwd=self.directory, check=True)
                 case [
                     "kubectl",
                     "exec",
@@ -156,13 +146,63 @@ class Release:
                     "--",
                     *words,
                 ]:
-                    stdin = (self._federation.directory / "offline" / input_file).read_bytes()
+                    stdin = (self.directory / input_file).read_bytes()
                     output += pod.execute(container, words, stdin)
                 case ["kubectl", "exec", pod.name, "--container", container, "--", *words]:
                     output += pod.execute(container, words)
                 case _:
                     pytest.fail(f"unsupported command: {line}")
         return output
+
+
+def create_region(
+    federation: LocalFederation, directory: Path, starter: ProcessStarter, *ca_options: str
+) -> Release:
+    ctl = Ctl.at(federation, "global", SOUVERIX_SERVER_NAME=SERVER_NAMES[REGION])
+    release, parent_ca = (
+        Release(REGION, directory, starter, ctl),
+        federation.certificates.authority("global"),
+    )
+    ctl("pki", "issue-ca", REGION, "--ca-dir", parent_ca, "--out", directory / "ca", *ca_options)
+    parent = load_config(federation.config_path("global"))
+    release.settings |= {
+        "trust": {"root_public_key": parent.trust.root_public_key},
+        "parent": {"controller": parent.controller.id, "addresses": federation.addresses("global")},
+        "log": {"lease_ttl_s": parent.log.lease_ttl_s},
+        "backup": {"encrypt_to": parent.backup.encrypt_to},
+    }
+    shutil.copy(federation.directory / "offline" / "backup-key.txt", directory)
+    return release
+
+
+def create_root(directory: Path, starter: ProcessStarter) -> Release:
+    """Creates a root release and its offline keys by hand, as the guide does."""
+    alice, offline, keys, ca = (directory / name for name in ("alice", "offline", "keys", "ca"))
+    ctl = Ctl(
+        "",
+        SOUVERIX_TLS=str(alice),
+        SOUVERIX_PRINCIPAL="",
+        SOUVERIX_SERVER_NAME=SERVER_NAMES["global"],
+    )
+    release, root_key = Release("global", directory, starter, ctl), offline / "root-key.pem"
+    (directory / "passphrase").write_text("a passphrase for the root CA")
+    passphrase = f"--passphrase-file={directory}/passphrase"
+    ctl("pki", "init", f"--trust-domain={TRUST_DOMAIN}", passphrase, "--out", offline)
+    ctl("pki", "issue-ca", "global", "--ca-dir", offline, passphrase, "--out", ca)
+    ctl("pki", "issue", "user", "alice", "--ca-dir", ca, "--out", alice)
+    run_controller("keygen", "--out", root_key)
+    run_controller(
+        *("genesis", "--root-key", root_key, "--key", keys / "signing-key.pem"),
+        *("--controller=global-control", "--domain=global", "--out", keys / "genesis.bin"),
+    )
+    printed = ctl("backup", "new-key", offline / "backup-key.txt").out
+    shutil.copy(offline / "backup-key.txt", directory)
+    release.settings |= {
+        "trust": {"root_public_key": Ed25519Signer.load(root_key).public_key.hex()},
+        "access": {"admins": ["user:alice"]},
+        "backup": {"encrypt_to": re.findall(r"age1\w+", printed)[0]},
+    }
+    return release
 
 
 @pytest.fixture
@@ -175,7 +215,7 @@ def federation(tmp_path: Path) -> Iterator[LocalFederation]:
 @pytest.fixture
 def release(federation: LocalFederation, tmp_path: Path, start_process: ProcessStarter) -> Release:
     """A registered release, whose policy `before` has reached the parent."""
-    release = Release(federation, tmp_path / "first", start_process)
+    release = create_region(federation, tmp_path / "first", start_process)
     Ctl.at(federation, "global")(
         *("federation", "register-child", REGION, "--parent=global", "--level=regional"),
         *(f"--public-key={release.public_key}", f"--ca-cert={release.directory}/ca/ca.pem"),
@@ -196,7 +236,7 @@ def test_a_stolen_release_is_replaced_while_it_keeps_running(
     federation: LocalFederation, release: Release, tmp_path: Path, start_process: ProcessStarter
 ) -> None:
     root = Ctl.at(federation, "global")
-    replacement = Release(
+    replacement = create_region(
         federation, tmp_path / "second", start_process, f"--generation={int(time.time())}"
     )
     [command] = read_commands("deploy/controllers.md#replace-a-registered-child")
@@ -238,3 +278,34 @@ def test_a_release_is_restored_after_a_ca_rotation_and_every_pod_prints_the_proo
         release.ctl(*grant, f"--restore-proof={proof.strip()}")
     federation.start_controller("global")
     write_policy(federation, release, "after")
+
+
+def test_a_root_release_gets_new_keys_although_its_secrets_keep_the_stolen_ones(
+    tmp_path: Path, start_process: ProcessStarter
+) -> None:
+    root = create_root(tmp_path, start_process)
+    first, second = root.pods
+    root.start(replicas=1)
+    eventually(lambda: root.ctl("create", "policy", "global/before", "--config=app:before=1"))
+    root.ctl("backup", "create", "--out", tmp_path / "global.backup")
+    root.stop()
+    shutil.rmtree(tmp_path / "volumes")
+    stolen_user = (tmp_path / "alice").rename(tmp_path / "stolen")
+
+    root.start(maintenance=True, replicas=1)
+    root.follow_guide("replace-a-root-releases-keys", first)
+    root.start(replicas=1)
+    eventually(lambda: root.ctl("get", "policy", "global/before"))
+    proof = eventually(partial(root.follow_guide, "print-the-restore-proof", first)).strip()
+    confirm = ("federation", "confirm-membership", "--reason=stolen", "--yes")
+    eventually(lambda: root.ctl(*confirm, f"--restore-proof={proof}"))
+    root.ctl("backup", "create", "--out", tmp_path / "region-a.backup")
+    root.start(maintenance=True)
+    root.follow_guide("restore-a-release", second)
+    root.start()
+    root.stop_first_pod()
+
+    eventually(lambda: root.ctl("create", "policy", "global/after", "--config=app:after=1"))
+    root.ctl("create", "token", "global", "--user=bob")
+    assert "compromised CA" in root.ctl.run("--tls", stolen_user, "get", "policies").err
+    assert (tmp_path / "offline" / "last-domain-ca.pem").exists()
