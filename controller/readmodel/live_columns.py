@@ -70,6 +70,7 @@ from federation.events.aspects import (
     LINK_STATE,
     NODE_ASSIGNMENT,
     RETIREMENT,
+    STREAM_SEALED,
     SUPPLY_POLICY,
 )
 from federation.events.codec import aspect_by_name
@@ -601,7 +602,7 @@ class LiveColumns:
             if subject.startswith("policies/") or key.aspect in _POLICY_INPUTS:
                 self.domain_inputs.invalidate()
                 self._dirty_domains.setdefault(key.domain, COMPARE)
-            elif key.aspect in (ADMISSION, AUTHORITY, SUPPLY_POLICY):
+            elif key.aspect in (ADMISSION, AUTHORITY, STREAM_SEALED, SUPPLY_POLICY):
                 self.domain_inputs.invalidate()
                 self._dirty_domains[key.domain] = READ
             elif key.aspect == RETIREMENT:

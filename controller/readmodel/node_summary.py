@@ -96,7 +96,7 @@ from federation.state.scan import StateScan
 from souverix.v1 import node_pb2
 
 #: Increment this whenever the same records produce a different summary, for example when the drift rules change.
-SUMMARY_VERSION = 15
+SUMMARY_VERSION = 16
 
 #: Clock skew is clamped to this value (68 years) to fit its column.
 MAX_AHEAD_S = 2**31 - 1
