@@ -22,7 +22,10 @@ from controller.features.attention.probes.moves import (
     check_open_writers,
     check_progress,
 )
-from controller.features.attention.probes.streams import check_streams
+from controller.features.attention.probes.streams import (
+    check_streams,
+    find_command_to_unblock_grants,
+)
 from controller.features.attention.state_check import CheckContext, DomainCheck
 from controller.features.peers.unapplied_batches import OVERRIDABLE_REASONS, find_unapplied_batches
 from controller.fleet import recovery
@@ -109,6 +112,10 @@ def _iter_actions(fleet: Fleet) -> Iterator[Action]:
         )
         if each.predecessor and each.domain not in leader_of(parent).state.authority.records:
             continue  # The parent rejects a replacement token for an unknown domain.
+        if not needs_replacement and find_command_to_unblock_grants(
+            leader_of(each).state, each.domain
+        ):
+            continue  # The item for an inactive key asks for the same transfer as the stream's item.
         if is_in_lost_generation(leader_of(each).state, leader_of(each).identity.origin):
             command = partial(_rebuild, child=each)
             yield from _ask_parent(parent, each.domain, f"rebuilds {each.name}", command)

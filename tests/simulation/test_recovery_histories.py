@@ -7,6 +7,7 @@ from unittest import mock
 
 import pytest
 
+from controller.features.attention.probes.grants import probe_signing_key
 from controller.fleet.recovery import is_recovering
 from controller.fleet.state_view import find_node_placement
 from federation.events.aspects import (
@@ -606,3 +607,33 @@ def test_a_childs_pruned_history_arrives_after_the_recovery(air_gapped: tuple[in
 
     assert story.list_names(story.root, zone.domain) == {"kept"}
     story.recover()
+
+
+@pytest.mark.parametrize("is_revoked", [False, True])
+def test_a_key_grant_behind_a_lost_transfer_needs_the_transfer_and_no_further_key(
+    is_revoked: bool,
+) -> None:
+    story = Story()
+    root, region, zone = story.fleet.controllers
+
+    def revoke(proposal: Proposal) -> None:
+        name, domain = zone.name, zone.domain
+        record = decide_revocation(proposal.state, name, domain, "stolen", is_recovering=False)
+        proposal.write(domain, f"controllers/{name}", STREAM_SEALED, record, principal=PRINCIPAL)
+
+    def grant_in_lost_term(proposal: Proposal) -> None:
+        with mock.patch.object(proposal.state.authority, "get_term", return_value=(1, 2, 1)):
+            grant_key(proposal, zone)
+
+    if is_revoked:
+        story.submit(region, revoke)
+    story.submit(region, grant_in_lost_term)
+    replica = mock.Mock(state=leader_of(zone).state, signing_blocked="KEY_UNKNOWN")
+    [item] = probe_signing_key.run(mock.Mock(replica=replica, domain=zone.domain, now_ms=0))
+    assert item is not None
+    assert f"transfer-authority {region.domain}" in item.next_step
+
+    story.recover()
+
+    assert leader_of(root).state.keys.count_keys(zone.name) == 2
+    assert not leader_of(zone).proposal().signing_blocked

@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterable
 
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
+from controller.features.attention.probes.streams import find_command_to_unblock_grants
 from controller.features.attention.state_check import (
     CheckContext,
     Tracker,
@@ -178,6 +179,11 @@ def check_revocation(context: CheckContext, domain: str) -> CheckResult:
     if next(state.keys.unrevoked_keys(domain, state.authority), None):
         remedy = "its replacement, which has a new key, has synced over the network or by bundle"
         next_step = "souverixctl get peers"
+    elif command := find_command_to_unblock_grants(state, domain):
+        remedy += (
+            ". Key grants are waiting for an authority transfer, so first repeat it if it was lost"
+        )
+        next_step = command
     if record.controller in state.authority.list_upstream_controllers(state.controller):
         remedy += f"; {VOIDED_REVOCATION_ADVICE}"
     condition = Condition(

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import ProbeContext, probe
 from controller.features.attention.probes.moves import format_rebuild_advice
+from controller.features.attention.probes.streams import find_command_to_unblock_grants
 from controller.fleet.attention.rules import Severity
 from controller.fleet.attention.signals import RejectedGrant, Signals, UnknownToParent
 from controller.fleet.recovery import PREVIEW_COMMAND
@@ -133,7 +134,13 @@ def probe_signing_key(context: ProbeContext) -> Iterator[Condition]:
     record = context.replica.state.authority.records.get(context.domain)
     origin = context.replica.identity.origin
     is_grant_lost = reason == KEY_UNKNOWN or is_in_lost_generation(context.replica.state, origin)
-    if is_grant_lost and record is not None and record.parent:
+    if command := find_command_to_unblock_grants(context.replica.state, context.domain):
+        message = (
+            "this controller cannot record reports or accept writes, because its signing key is not active, "
+            "and key grants are waiting for an authority transfer. Repeat the transfer if it was lost"
+        )
+        next_step = command
+    elif is_grant_lost and record is not None and record.parent:
         message = (
             "this controller cannot record reports or accept writes, because it has no grant for its signing "
             "key. Sync with the parent, or import a new bundle. If the grant is still missing, create a "
