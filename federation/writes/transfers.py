@@ -144,6 +144,28 @@ def find_missing_transfer(
     return None
 
 
+def format_transfer_command(record: authority_pb2.AuthorityRecord) -> str:
+    """Returns the command that repeats a lost transfer, given a record from `find_missing_transfer`."""
+    return (
+        f"souverixctl federation transfer-authority {record.domain} "
+        f"--to {record.master_of_record} --force --reason REASON"
+    )
+
+
+def find_command_to_unblock_grants(state: FederationState, domain: str) -> str:
+    """Returns the command that repeats a transfer for which an ancestor's stream in `domain` is waiting, or "".
+
+    A new key does not help this controller until then, because its grant would wait in the same stream.
+    """
+    ancestors = state.authority.list_upstream_controllers(state.controller)
+    for stream in sorted(state.stream_directory.list_streams([domain])):
+        if stream.origin.controller in ancestors and (
+            record := find_missing_transfer(state, stream)
+        ):
+            return format_transfer_command(record)
+    return ""
+
+
 def find_pending_releases(
     state: FederationState, controller: str
 ) -> list[facts_pb2.AuthorityRelease]:

@@ -24,7 +24,6 @@ from controller.features.attention.probes.moves import (
 )
 from controller.features.attention.probes.streams import (
     check_streams,
-    find_command_to_unblock_grants,
 )
 from controller.features.attention.state_check import CheckContext, DomainCheck
 from controller.features.peers.unapplied_batches import OVERRIDABLE_REASONS, find_unapplied_batches
@@ -54,7 +53,7 @@ from federation.writes.stream_revocation import (
     build_planned_grant,
     decide_revocation,
 )
-from federation.writes.transfers import authority_key, plan_transfer
+from federation.writes.transfers import authority_key, find_command_to_unblock_grants, plan_transfer
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, controller_pb2
 from tests.simulation.backups import Backup

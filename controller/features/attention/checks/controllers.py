@@ -6,7 +6,6 @@ import math
 from collections.abc import Iterable
 
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
-from controller.features.attention.probes.streams import find_command_to_unblock_grants
 from controller.features.attention.state_check import (
     CheckContext,
     Tracker,
@@ -43,6 +42,7 @@ from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from federation.state.dropped_events import is_client_write
 from federation.state.lockout import VOIDED_REVOCATION_ADVICE
+from federation.writes.transfers import find_command_to_unblock_grants
 from souverix.formatting import format_exact_duration
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import attention_pb2, authority_pb2

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import ProbeContext, probe
 from controller.features.attention.probes.moves import format_rebuild_advice
-from controller.features.attention.probes.streams import find_command_to_unblock_grants
 from controller.fleet.attention.rules import Severity
 from controller.fleet.attention.signals import RejectedGrant, Signals, UnknownToParent
 from controller.fleet.recovery import PREVIEW_COMMAND
@@ -16,6 +15,7 @@ from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, KEY_UNKNOWN, OU
 from federation.state.state import FederationState
 from federation.sync.grants import Grant
 from federation.writes.signing_blocked import is_in_lost_generation, signing_blocked_error
+from federation.writes.transfers import find_command_to_unblock_grants
 from souverix.v1 import attention_pb2
 
 #: The reasons for blocked writes that a new key grant resolves.

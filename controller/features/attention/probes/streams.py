@@ -14,8 +14,8 @@ from federation.rules.streams import StreamState
 from federation.state.name_collisions import is_blocked_by_collision
 from federation.state.state import FederationState
 from federation.writes.receipt import GENERATION_NOT_GRANTED
-from federation.writes.transfers import find_missing_transfer
-from souverix.v1 import attention_pb2, authority_pb2
+from federation.writes.transfers import find_missing_transfer, format_transfer_command
+from souverix.v1 import attention_pb2
 
 STREAM_QUARANTINED = AttentionKind(
     attention_pb2.ATTENTION_KIND_STREAM_QUARANTINED,
@@ -34,27 +34,6 @@ STREAM_WAITING = AttentionKind(
     group_next_step="get streams",
     from_log=False,
 )
-
-
-def _format_transfer_command(record: authority_pb2.AuthorityRecord) -> str:
-    return (
-        f"souverixctl federation transfer-authority {record.domain} "
-        f"--to {record.master_of_record} --force --reason REASON"
-    )
-
-
-def find_command_to_unblock_grants(state: FederationState, domain: str) -> str:
-    """Returns the command that repeats a transfer for which an ancestor's stream in `domain` is waiting, or "".
-
-    A new key does not help this controller until then, because its grant would wait in the same stream.
-    """
-    ancestors = state.authority.list_upstream_controllers(state.controller)
-    for stream in sorted(state.stream_directory.list_streams([domain])):
-        if stream.origin.controller in ancestors and (
-            record := find_missing_transfer(state, stream)
-        ):
-            return _format_transfer_command(record)
-    return ""
 
 
 @probe()
@@ -119,7 +98,7 @@ def check_streams(
                 message += (
                     f"; a transfer of {record.domain} is missing, so repeat it if it was lost"
                 )
-                next_step = _format_transfer_command(record)
+                next_step = format_transfer_command(record)
             elif state.authority.get_path(stream.domain) is None:
                 message += "; if a restore or revocation removed the domain, create it again"
             elif progress.waiting_reason in (KEY_UNKNOWN, KEY_NOT_VALID):
