@@ -45,7 +45,7 @@ from federation.storage.stored_writes import (
 )
 
 #: Version of the schema, including the encoding of its blobs and flags.
-SCHEMA_VERSION = 8
+SCHEMA_VERSION = 9
 
 #: Subject kinds that can be evicted from memory, because there may be a million of them.
 EVICTABLE_KINDS = frozenset({"nodes"})
