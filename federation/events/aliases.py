@@ -38,6 +38,12 @@ def find_alias(write: Write) -> Dot | None:
     return None
 
 
+def resolve_alias(origin: Origin) -> Origin:
+    """Returns the origin that an alias stands for, or `origin` itself if it is not an alias."""
+    writer = Origin(origin.controller, origin.incarnation[len(ALIAS_PREFIX) : -_NONCE_DIGITS - 1])
+    return writer if _is_alias_of(origin, writer) else origin
+
+
 def supersedes(context: CausalContext, write: Write) -> bool:
     """Returns whether a write with `context` supersedes `write`."""
     if not has_seen(context, write.origin, write.sequence):

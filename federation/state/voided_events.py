@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
+from federation.events.aliases import resolve_alias
 from federation.events.aspects import (
     AUDIT,
     AUTHORITY,
@@ -139,7 +140,10 @@ class VoidedEvents:
             seen_sequence = dict(write.context).get(write.origin, 0)
             # A dropped predecessor has been checked already, unless it is pruned.
             if seen_sequence and (seen_sequence <= common_sequence or key not in checked_keys):
-                self._note_if_missing(key, Dot(write.origin, min(seen_sequence, common_sequence)))
+                for cited, sequence in write.context:
+                    if resolve_alias(cited) == write.origin:
+                        last = min(sequence, seen_sequence, common_sequence)
+                        self._note_if_missing(key, Dot(cited, last))
             checked_keys.add(key)
 
     def finish_dropped(self, streams: Iterable[StreamId]) -> None:

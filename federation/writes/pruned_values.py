@@ -20,8 +20,9 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator
 
+from federation.events.aliases import resolve_alias, supersedes
 from federation.events.aspects import PRUNED_VALUE_REQUEST, STREAM_SEALED
-from federation.events.causality import covers
+from federation.events.causality import covers, join
 from federation.events.chain import PRUNABLE_LANES
 from federation.events.codec import ASPECTS, Write, context_from_messages, dot_to_message
 from federation.events.identifiers import Dot, Identity, Key, Origin, StreamId
@@ -74,12 +75,15 @@ def _build_request(
     state: FederationState, identity: Identity, key: Key
 ) -> event_pb2.PrunedValueRequest | None:
     """Returns the request for a key's missing values, or None if there are none or they have been requested."""
-    known, wanted = context_after(state.siblings(key)), []
-    for origin, sequence in state.voided.missing_predecessors.get(key, ()):
+    known, missing = context_after(state.siblings(key)), []
+    for cited, sequence in state.voided.missing_predecessors.get(key, ()):
+        # If a forged claim covers the missing write, only its alias shows that it is missing.
+        origin = resolve_alias(cited)
         stream_state = state.streams.get(StreamId(key.domain, origin, key.aspect.lane))
         dot = Dot(origin, min(sequence, stream_state.applied if stream_state else 0))
-        if dot.sequence and not covers(known, dot):
-            wanted.append(dot_to_message(dot))
+        if dot.sequence and not covers(known, Dot(cited, dot.sequence)):
+            missing.append(dot)
+    wanted = list(map(dot_to_message, join(((), dot) for dot in missing)))
     request_key = _get_request_key(identity, key)
     if not (wanted and _can_write(state, identity, request_key)):
         return None
@@ -106,7 +110,7 @@ def _find_requested(state: FederationState, identity: Identity, request_key: Key
         write
         for write in state.siblings(key)
         if covers(wanted, write.dot)
-        and not covers(known, write.dot)
+        and not supersedes(known, write)
         and (
             _is_earlier_incarnation(write.origin, identity)
             or _get_offset(state, domain, write) <= _find_last_revocation(state, domain)

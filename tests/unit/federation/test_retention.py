@@ -355,6 +355,40 @@ def test_a_pruned_value_returns_when_its_successors_are_voided(
     assert recover_pruned_values(region) == recover_pruned_values(root) == 0
 
 
+@pytest.mark.parametrize("cause", ["revocation", "fork repair"])
+def test_a_forged_claim_does_not_hide_that_a_value_was_pruned(
+    root: MemoryController, region: MemoryController, cause: str
+) -> None:
+    key, claim = Key("region-a", "nodes/n1", ACTUAL_STATE), Dot(region.identity.origin, 10**9)
+    root.submit(lambda p: p.write(*key, node_pb2.ActualState(), principal="", context=(claim,)))
+    region.receive_from(root)
+    valid = report(region, "valid")
+    root.now_ms = region.now_ms
+    root.receive_from(region)
+    stream = reports_of(region)
+    seal = read_on(read_seal(region.state, stream, valid.sequence), region.read)
+    report(region, "void")
+    assert keep_days(region, -1) == 1
+    if cause == "fork repair":
+        region.submit(lambda p: truncate(p, {stream: seal}, root.name))
+        assert key in region.state.voided.missing_predecessors
+        return
+    root.now_ms, region.signer = region.now_ms, Ed25519Signer.generate()
+    root.expel(region.name)
+    root.grant_key(region.name, region.signer.public_key)
+    region.receive_from(root)
+    region.go_on()
+
+    assert recover_pruned_values(region) == 1
+    root.receive(region.name, region.commits[-1].runs[0])
+    assert recover_pruned_values(root) == 1
+    region.receive_from(root)
+
+    assert view(region.state) == view(root.state)
+    assert [value.body() for value in region.state.siblings(key)] == [valid.body()]
+    assert recover_pruned_values(region) == recover_pruned_values(root) == 0
+
+
 def test_a_recovered_value_does_not_follow_a_node_out_of_its_writers_subtree(
     root: MemoryController, region: MemoryController
 ) -> None:
