@@ -61,6 +61,31 @@ def discard_batch(at: Controller) -> None:
     at.ctl("federation discard-batch", batch.name, "--reason=forged")
 
 
+def test_voiding_removes_a_thiefs_concurrent_and_orphaned_writes(fleet: Fleet) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    create_binding(zone)
+    since, key = theft.mark_time(fleet), Key("zone", "bindings/door", EXISTENCE)
+    [genuine] = theft.replica_of(root).state.siblings(key)
+
+    def flood(proposal: Proposal) -> None:
+        write, last = partial(proposal.write, *key, genuine.body(), principal=""), genuine
+        for number in range(10):
+            last = write(context=join([((last.dot,), Dot(Origin(f"x{number}", "1"), 1))]))
+        for _ in range(10):
+            write(context=())
+
+    theft.commit(fleet, zone, flood)
+    state = theft.replica_of(root).state
+    assert (len(state.siblings(key)), len(state.orphaned_writes[key])) == (11, 9)
+    zone.stop()
+
+    theft.revoke(fleet, zone, since)
+
+    state = theft.replica_of(root).state
+    assert state.siblings(key) == (genuine,)
+    assert not state.orphaned_writes
+
+
 def test_a_zone_cannot_make_its_parent_ignore_a_deletion(fleet: Fleet) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
     create_binding(zone)
@@ -174,7 +199,7 @@ def test_a_node_does_not_wait_for_an_assignment_from_a_revoked_mover(fleet: Flee
     assert not is_in_transit(theft.replica_of(zone).state, "zone", NODE, Assignment())
 
 
-@pytest.mark.parametrize("case", ["unchanged", "rewritten", "moved"])
+@pytest.mark.parametrize("case", ["unchanged", "rewritten", "moved", "moved first"])
 def test_a_node_does_not_wait_for_revisions_that_a_thief_invented(fleet: Fleet, case: str) -> None:
     root, region = fleet.root, fleet.add_controller("region", level="regional")
     zone = fleet.add_controller("zone", region)
@@ -202,11 +227,11 @@ def test_a_node_does_not_wait_for_revisions_that_a_thief_invented(fleet: Fleet, 
     fleet.advance(seconds=20)
     assert config_of(node) == {"port": 1}
 
-    theft.rebuild(fleet, region)
-    fleet.advance(seconds=RECONNECT_TIME_S)
-
-    assert config_of(node) == {"port": 2}
-    if case == "moved":
+    if case != "moved first":
+        theft.rebuild(fleet, region)
+        fleet.advance(seconds=RECONNECT_TIME_S)
+        assert config_of(node) == {"port": 2}
+    if case.startswith("moved"):
         sibling = fleet.add_controller("sibling")
         root.ctl("set placement edge --domain sibling")
         fleet.advance(seconds=5)

@@ -22,6 +22,7 @@ from controller.fleet.assignment.record import (
     drop_steps,
     has_revoked_writer,
     is_revision_known,
+    iter_writers,
     owner_domain,
     update_earlier_writers,
     write_assignment,
@@ -30,7 +31,8 @@ from controller.fleet.assignment.rules import id_or_empty
 from controller.fleet.desired.effective import PolicyAtRevision
 from controller.fleet.domain_rules import path_to
 from controller.fleet.revisions.history import histories_on_path
-from controller.fleet.state_view import StateView, exists
+from controller.fleet.state_view import StateView, committed_state, exists
+from federation.events.incarnations import FIRST_INCARNATION
 from federation.writes.placement import (
     can_repeat_arrival,
     find_lost_arrival,
@@ -150,8 +152,11 @@ def _get_assignment_after_move(
     node.declaration = old_node.declaration._replace(domain=new_domain)
     earlier_generation = node.record.generation
     stored_record = deepcopy(old_node.record)
+    # The new domain may never learn of a revocation in the old one.
     if has_revoked_writer(state_view, old_domain, subject, stored_record):
-        _replace_unknown_pins(old_node)  # The new domain may never learn of the revocation.
+        _replace_unknown_pins(old_node, list(stored_record.pins))
+    else:
+        _replace_unknown_pins(old_node, _find_invented_pins(old_node, new_domain))
     record = node.record = deepcopy(old_node.record)
     record.required_revisions.clear()
     update_earlier_writers(state_view, old_domain, subject, record)
@@ -180,9 +185,34 @@ def _get_assignment_after_move(
     return record
 
 
-def _replace_unknown_pins(node: AssignedNode) -> None:
-    """Pins the stable revision instead of each revision that this controller does not have."""
-    for policy, pin in list(node.record.pins.items()):
+def _find_invented_pins(node: AssignedNode, new_domain: str) -> list[str]:
+    """Returns the policies whose awaited revision was invented by a controller that the node is leaving.
+
+    Revisions from this controller's domain and its ancestors reach the node's domain only through this controller. It
+    therefore has all the genuine ones, unless it has been restored or rebuilt.
+    """
+    state, record = committed_state(node.facts), node.record
+    own_domain = state.authority.find_domain_served_by(state.controller)
+    writers = {writer for writer, _ in iter_writers(node.facts, node.domain, node.subject, record)}
+    if (
+        own_domain is None
+        or state.get_own_incarnation() != FIRST_INCARNATION
+        or writers.issubset(state.authority.controllers_on_path(new_domain))
+    ):
+        return []
+    pins = {policy: pin.removeprefix(EXCLUSION_PREFIX) for policy, pin in record.pins.items()}
+    return [
+        policy
+        for policy, pin in pins.items()
+        if owner_domain(policy) in path_to(node.facts, own_domain)
+        and node.assignments.is_awaiting_replication(policy, pin, record.revision_times_ms.get(pin))
+    ]
+
+
+def _replace_unknown_pins(node: AssignedNode, policies: Iterable[str]) -> None:
+    """Pins the stable revision of each of `policies` whose pinned revision this controller does not have."""
+    for policy in policies:
+        pin = node.record.pins[policy]
         if not is_revision_known(node.facts, policy, pin.removeprefix(EXCLUSION_PREFIX)):
             del node.record.pins[policy]
             if policy in node.assignments.staged:

@@ -99,7 +99,7 @@ def has_revoked_writer(
     restrictions = committed_state(state_view).validity.restrictions
     return any(
         incarnation <= restrictions.revoked_incarnation(controller)
-        for controller, incarnation in _iter_writers(state_view, domain, subject, record)
+        for controller, incarnation in iter_writers(state_view, domain, subject, record)
     )
 
 
@@ -110,13 +110,14 @@ def update_earlier_writers(
     if all(is_revision_known(state_view, *named) for named in list_named_revisions(record)):
         record.ClearField("earlier_writers")
     else:
-        writers = _iter_writers(state_view, domain, subject, record)
+        writers = iter_writers(state_view, domain, subject, record)
         record.earlier_writers.update(_keep_earliest(writers))
 
 
-def _iter_writers(
+def iter_writers(
     state_view: StateView, domain: str, subject: str, record: Assignment
 ) -> Iterator[tuple[str, str]]:
+    """Yields the controller and incarnation of each writer that may have added an unknown revision to `record`."""
     yield from record.earlier_writers.items()
     for write in state_view.siblings(Key(domain, subject, NODE_ASSIGNMENT)):
         yield write.origin.controller, write.origin.incarnation

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import pkgutil
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -13,10 +14,11 @@ from controller.fleet.state_view import exists as is_there
 from federation.events import aspects
 from federation.events.aspects import JOB, LIFECYCLE, ROLE_BINDING
 from federation.events.codec import ASPECTS
-from federation.events.identifiers import Key
+from federation.events.identifiers import Dot, Key
 from federation.state.deletions import VALUE_ASPECTS
 from federation.writes.lost_changes import write_deletion_conflicts
 from federation.writes.pending_records import write_confirmations
+from federation.writes.stream_revocation import last_valid_position
 from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import domain_pb2
@@ -120,6 +122,26 @@ def test_after_a_forced_transfer_writes_of_the_former_master_hide_nothing(
     root.submit(write_deletion_conflicts)
     assert not root.state.lost_changes
     assert EXISTENCE in root.state.conflicts.open_keys
+
+
+def test_voiding_a_forged_deletion_restores_the_update_that_it_hid(pair: Pair) -> None:
+    root, zone = pair
+    positions = {
+        stream: last_valid_position(progress)
+        for stream, progress in root.state.streams.items()
+        if stream.origin == zone.identity.origin
+    }
+    update = root.write_policy(ZONE, "v2", unconfirmed=True)
+    claim = (Dot(root.identity.origin, 10**9),)
+    with mock.patch("federation.writes.proposal.deletion_context", return_value=claim):
+        put(zone, exists=False)
+    meet(root, zone)
+    assert [each.body().exists for each in root.state.siblings(EXISTENCE)] == [False]
+
+    root.expel(zone.name, positions)
+
+    assert [each.body().exists for each in root.state.siblings(EXISTENCE)] == [True]
+    assert root.state.siblings(Key(ZONE, update.subject, update.aspect)) == (update,)
 
 
 def test_deleting_an_observed_change_causes_no_conflict(pair: Pair) -> None:
