@@ -80,7 +80,10 @@ def _build_request(
         # If a forged claim covers the missing write, only its alias shows that it is missing.
         origin = resolve_alias(cited)
         stream_state = state.streams.get(StreamId(key.domain, origin, key.aspect.lane))
-        dot = Dot(origin, min(sequence, stream_state.applied if stream_state else 0))
+        # A claim on this controller's future is forged, and each request would extend the range that it covers.
+        if stream_state is None or (origin == identity.origin and sequence > stream_state.received):
+            continue
+        dot = Dot(origin, min(sequence, stream_state.applied))
         if dot.sequence and not covers(known, Dot(cited, dot.sequence)):
             missing.append(dot)
     wanted = list(map(dot_to_message, join(((), dot) for dot in missing)))

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from controller.pki.signing import Ed25519Signer
-from federation.events.aspects import ACTUAL_STATE, PLACEMENT, PRUNED_VALUE_REQUEST
+from federation.events.aspects import ACTUAL_STATE, NODE_SPEC, PLACEMENT, PRUNED_VALUE_REQUEST
 from federation.events.chain import PRUNED_EVENT, build_placeholder, matches_seal
 from federation.events.codec import Write, dot_to_message, stream_from_message
 from federation.events.identifiers import Dot, Key, Lane, StreamId
@@ -387,6 +387,20 @@ def test_a_forged_claim_does_not_hide_that_a_value_was_pruned(
     assert view(region.state) == view(root.state)
     assert [value.body() for value in region.state.siblings(key)] == [valid.body()]
     assert recover_pruned_values(region) == recover_pruned_values(root) == 0
+
+
+def test_a_void_claim_on_the_requesters_future_causes_no_endless_requests(
+    root: MemoryController, region: MemoryController
+) -> None:
+    key, spec = Key("region-a", "nodes/n1", NODE_SPEC), node_pb2.NodeSpec()
+    root.submit(lambda p: p.write("region-a", "nodes/n2", NODE_SPEC, spec, principal=""))
+    claim = Dot(root.identity.origin, 10**9)
+    region.submit(lambda p: p.write(*key, spec, principal="", context=(claim,)))
+    root.receive_from(region)
+    root.expel(region.name, positions={})
+    assert key in root.state.voided.missing_predecessors
+
+    assert recover_pruned_values(root) == 0
 
 
 def test_a_recovered_value_does_not_follow_a_node_out_of_its_writers_subtree(
