@@ -259,10 +259,20 @@ def _needs_backup_copy(write: Write) -> bool:
 
 
 def _is_invalidated(state: FederationState, decision: MembershipDecision) -> bool:
-    """Returns whether a membership record is invalid because its writer's stream was revoked."""
+    """Returns whether a record's copy must be ignored because its writer's stream was revoked."""
     key, write = decision
-    limit = state.limit(StreamId(key.domain, write.origin, Lane.CONTROL))
-    return limit is not None and write.sequence > limit.last
+    stream = StreamId(key.domain, write.origin, Lane.CONTROL)
+    limit = state.limit(stream)
+    if limit is None:
+        return False
+    revoked_incarnation = state.validity.restrictions.revoked_incarnation(write.origin.controller)
+    # A thief's fork reuses valid sequence numbers, so only the event that the revoked stream has there counts.
+    is_decided_by_log = (
+        write.origin.incarnation <= revoked_incarnation
+        and stream in state.streams
+        and write.sequence <= state.streams[stream].applied
+    )
+    return write.sequence > limit.last or is_decided_by_log
 
 
 def _is_lost(state: FederationState, own_domain: str, decision: MembershipDecision) -> bool:

@@ -8,10 +8,12 @@ from controller.pki.signing import Ed25519Signer
 from controller.pki.storage_cipher import StorageCipher
 from federation.events.aspects import MEMBERSHIP_COPY, REVOCATION
 from federation.events.causality import CausalContext
+from federation.events.codec import stream_from_message
 from federation.events.identifiers import Dot, Key, Origin
 from federation.state.retirement import retirement_key
 from federation.writes.membership_copies import BATCH_SIZE, MembershipCopies
 from federation.writes.proposal import MAX_EVENT_BYTES, Proposal
+from federation.writes.repair import adopt, truncate
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import authority_pb2, revocation_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
@@ -238,3 +240,28 @@ def test_invalidated_decision_is_not_reinstated(root: MemoryController) -> None:
     reconcile(zone)
 
     assert "site" not in zone.state.authority.retired
+
+
+def test_a_decision_in_a_thiefs_fork_is_not_reinstated(root: MemoryController) -> None:
+    region = controller_below(root, "region-control", "region")
+    metro = controller_below(region, "metro-control", "metro")
+    controller_below(metro, "zone-control", "zone")
+    region.receive_from(metro)
+    theft = len(region.commits)
+    forged = revoke(region, "forged")
+    metro.receive_from(region)
+    reconcile(metro)
+    region.set_back(theft)
+    genuine = revoke(region, "genuine")
+    [run] = region.commits[-1].runs
+    root.receive_from(region)
+    root.expel(region.name)
+    metro.receive(region.name, root.commits[-1].runs[0])
+    offset = metro.submit(lambda p: adopt(p, run, region.name))
+    streams = {stream_from_message(run.stream): event_pb2.Seal()}
+    metro.submit(lambda p: truncate(p, streams, region.name, offset))
+
+    reconcile(metro)
+
+    assert metro.state.siblings(genuine)
+    assert not metro.state.siblings(forged)
