@@ -52,6 +52,7 @@ from federation.state.voided_events import VoidedEvents
 from federation.storage.retention import SupersededEventFinder
 from federation.sync.link_scope import LinkScope
 from federation.sync.outbox import Outbox
+from federation.writes.ancestor_keys import AncestorKeys
 from federation.writes.domains import ConflictStrategyCache
 from federation.writes.forwarded_requests import ForwardedRequests
 from federation.writes.membership_copies import MembershipCopies
@@ -291,6 +292,13 @@ def _trust_pruned_runs(original: Callable[..., Any]) -> Callable[..., Any]:
     return lambda chain_hash, run: any(map(is_pruned, run.events)) or original(chain_hash, run)
 
 
+#: Bugs that another check hides, so they are planted only beside a bug that removes it.
+_HIDDEN_BUGS = {
+    "ancestor-keys-unchecked": PlantedBug(
+        "I11", AncestorKeys, "admit", _always(True), "versions-refused"
+    ),
+}
+
 PLANTED: dict[str, PlantedBug] = {
     "last-come-wins": PlantedBug("I1", FederationState, "winner", _last_come_wins),
     "merge-ignores-contexts": PlantedBug("I2", state_module, "merge", _merge_ignoring_contexts),
@@ -329,7 +337,7 @@ PLANTED: dict[str, PlantedBug] = {
         "I15", receipt_module, "_classify_mismatched_run", _refuse_other_versions
     ),
     "detours-open": PlantedBug(
-        "I11", receipt_module, "_is_outside_peer_subtree", _always(False), "versions-refused"
+        "I11", receipt_module, "_is_outside_peer_subtree", _always(False), "ancestor-keys-unchecked"
     ),
     "refused-takes-place": PlantedBug(
         "I10", receipt_module, "_permanent_rejection_reason", _always(""), "versions-refused"
@@ -435,7 +443,7 @@ PLANTED: dict[str, PlantedBug] = {
 @contextmanager
 def planted(name: str) -> Iterator[PlantedBug]:
     """Activates a bug, and the one beside it, while the context lasts."""
-    bug = PLANTED[name]
+    bug = (PLANTED | _HIDDEN_BUGS)[name]
     replaced = patch.object(bug.owner, bug.name, bug.replacement(getattr(bug.owner, bug.name)))
     with planted(bug.beside) if bug.beside else nullcontext(), replaced:
         yield bug
