@@ -40,6 +40,9 @@ class AncestorKeys:
         if writer == peer and (is_ancestor or peer_is_parent):
             # A parent without any known grant may be the root, whose genesis is in this commit.
             return self._is_generation_known(stream) or self._admit_from_root(peer, stream, run)
+        if writer == peer and state.validity.restrictions.revoked_incarnation(writer):
+            # A revoked child must not escape its revocation with an invented key and a later generation.
+            return self._is_generation_known(stream)
         return not is_ancestor
 
     def _is_generation_known(self, stream: StreamId) -> bool:

@@ -6,8 +6,11 @@ from functools import partial
 
 import pytest
 
-from federation.events.chain import PRUNED_EVENT, seal
-from federation.events.identifiers import Lane, StreamId
+from controller.pki.signing import Ed25519Signer
+from federation.events.chain import PRUNED_EVENT, extend_chain, seal
+from federation.events.codec import stream_to_message
+from federation.events.identifiers import Lane, Origin, StreamId
+from federation.events.incarnations import choose_generation
 from federation.sync.bundle_forks import BundleForkDetector
 from federation.sync.bundles import stream_positions
 from federation.sync.fork_search import ForkResult, PeerPosition, compare
@@ -217,3 +220,23 @@ def test_a_masked_write_is_reported_whatever_arrives_first(case: str) -> None:
     for state in (zone.state, zone.replayed()):
         principals = {event.principal for event in state.dropped.build_record(ZONE).events}
         assert ("user:operator" in principals) == is_masked
+
+
+def test_a_revoked_child_cannot_start_a_later_generation_with_an_invented_key() -> None:
+    tree = Tree()
+    zone, region, signer = tree.zone, tree.region, Ed25519Signer.generate()
+    zone.write_policy(ZONE, "forged")
+    events = runs_of(zone)[-1].events
+    region.expel(zone.name)
+    generation = choose_generation(zone.identity.incarnation, region.now_ms, signer.public_key)
+    stream = StreamId(ZONE, Origin(zone.name, generation), Lane.CONTROL)
+    chain_hash = extend_chain(region.state.chain_hash(stream), events)
+    run = event_pb2.Run(
+        stream=stream_to_message(stream),
+        first_sequence=1,
+        events=events,
+        seal=seal(signer, stream, len(events), chain_hash),
+    )
+
+    assert region.receive(zone.name, run) is Receipt.KEY_AWAITED
+    assert stream not in region.state.streams
