@@ -292,8 +292,9 @@ def _trust_pruned_runs(original: Callable[..., Any]) -> Callable[..., Any]:
     return lambda chain_hash, run: any(map(is_pruned, run.events)) or original(chain_hash, run)
 
 
-#: Bugs that another check hides, so they are planted only beside a bug that removes it.
-_HIDDEN_BUGS = {
+#: Bugs that only remove a second protection, and are never planted alone.
+_COMPANION_BUGS = {
+    "losers-not-repeated": PlantedBug("I2", state_module, "is_cited", _always(True)),
     "ancestor-keys-unchecked": PlantedBug(
         "I11", AncestorKeys, "admit", _always(True), "versions-refused"
     ),
@@ -302,7 +303,9 @@ _HIDDEN_BUGS = {
 PLANTED: dict[str, PlantedBug] = {
     "last-come-wins": PlantedBug("I1", FederationState, "winner", _last_come_wins),
     "merge-ignores-contexts": PlantedBug("I2", state_module, "merge", _merge_ignoring_contexts),
-    "merge-drops-losers": PlantedBug("I2", state_module, "merge", _merge_dropping_losers),
+    "merge-drops-losers": PlantedBug(
+        "I2", state_module, "merge", _merge_dropping_losers, "losers-not-repeated"
+    ),
     "deletions-hide-changes": PlantedBug("I2", state_module, "find_lost_values", _always(())),
     "rivals-unrecorded": PlantedBug("I2", ConflictLedger, "record_concurrent", _always(None)),
     "answer-before-append": PlantedBug("I3", Replica, "_commit_next", _answer_before_append),
@@ -443,7 +446,7 @@ PLANTED: dict[str, PlantedBug] = {
 @contextmanager
 def planted(name: str) -> Iterator[PlantedBug]:
     """Activates a bug, and the one beside it, while the context lasts."""
-    bug = (PLANTED | _HIDDEN_BUGS)[name]
+    bug = (PLANTED | _COMPANION_BUGS)[name]
     replaced = patch.object(bug.owner, bug.name, bug.replacement(getattr(bug.owner, bug.name)))
     with planted(bug.beside) if bug.beside else nullcontext(), replaced:
         yield bug
