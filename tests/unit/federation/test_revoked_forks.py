@@ -238,5 +238,5 @@ def test_a_revoked_child_cannot_start_a_later_generation_with_an_invented_key() 
         seal=seal(signer, stream, len(events), chain_hash),
     )
 
-    assert region.receive(zone.name, run) is Receipt.KEY_AWAITED
+    assert region.submit(lambda p: p.receive(zone.name, run)) is Receipt.KEY_AWAITED
     assert stream not in region.state.streams
