@@ -58,6 +58,8 @@ BUGS = {
         {
             "controller.fleet.twin.freshness.is_revoked": lambda *_: False,
             "controller.replica.replica.Replica.is_stalled": False,
+            # Authentication would close a revoked controller's link.
+            f"{AUTHENTICATOR}._check": lambda *_: None,
         },
         "LIVE|age|current",
         10,
