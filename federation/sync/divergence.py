@@ -57,7 +57,7 @@ class DivergenceTracker:
         self._open_streams: set[StreamId] = set()
         #: The local positions in upstream streams that were too short to show the child which fork is valid.
         self._incomplete_streams: dict[StreamId, int] = {}
-        #: IDs of this controller's or an ancestor's keys that signed events from the peer, but are not in the log yet.
+        #: IDs of the keys that signed events from the peer, but are not in the log yet.
         self.awaited_keys: set[str] = set()
         #: Streams in which the child is ahead and whose writer is unknown, so it could be upstream or downstream.
         self._unknown_writers: set[StreamId] = set()
@@ -168,7 +168,7 @@ class DivergenceTracker:
         return any(
             state.keys.has_key(writer, key_id)
             for key_id in self.awaited_keys
-            for writer in self._scope.get_upstream_writers()
+            for writer in (*self._scope.get_upstream_writers(), self._scope.peer)
         )
 
     def _has_revalidated_events(self) -> bool:

@@ -18,8 +18,9 @@ from federation.state.state import FederationState
 class AncestorKeys:
     """Checks the keys of the runs in one commit, which can contain both a genesis and the runs that need it."""
 
-    def __init__(self, state: FederationState) -> None:
+    def __init__(self, state: FederationState, *, was_restored: bool) -> None:
         self._state = state
+        self._was_restored = was_restored
         #: The public keys that this commit's genesis records grant, by key generation and key ID.
         self._granted: dict[tuple[str, str], bytes] = {}
 
@@ -41,8 +42,9 @@ class AncestorKeys:
             # A parent without any known grant may be the root, whose genesis is in this commit.
             return self._is_generation_known(stream) or self._admit_from_root(peer, stream, run)
         if writer == peer and state.validity.restrictions.revoked_incarnation(writer):
-            # A revoked child must not escape its revocation with an invented key and a later generation.
-            return self._is_generation_known(stream)
+            # A revoked child must not escape its revocation with an invented key and a later generation. After
+            # a restore, such a run is kept unapplied, because it can be the only trace of a forgotten replacement.
+            return self._was_restored or self._is_generation_known(stream)
         return not is_ancestor
 
     def _is_generation_known(self, stream: StreamId) -> bool:

@@ -44,6 +44,7 @@ from federation.events.identifiers import (
     StreamId,
     as_key,
 )
+from federation.events.incarnations import FIRST_INCARNATION
 from federation.events.merge import Siblings, conflicting_writes, context_after, merge, pick_winner
 from federation.rules.key_proofs import sign_endorsement
 from federation.rules.streams import ReceivedRun, get_own_stream
@@ -154,7 +155,9 @@ class Proposal:
         self._rejected_runs: list[event_pb2.QuarantinedRun] = []
         self._prepared_runs: dict[tuple[StreamId, int], ReceivedRun] = {}
         self._heads: dict[StreamId, StreamHead] = {}
-        self._ancestor_keys = AncestorKeys(state)
+        self._ancestor_keys = AncestorKeys(
+            state, was_restored=identity.incarnation != FIRST_INCARNATION
+        )
         self._requests: dict[tuple[str, str], bytes] = {}
         self._closed = False
         #: The savepoint at the start of the current request, if the driver has set it.
