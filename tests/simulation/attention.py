@@ -125,6 +125,8 @@ def _iter_actions(fleet: Fleet) -> Iterator[Action]:
             yield from _ask_parent(parent, each.domain, f"grants {each.name} a key", command)
     for each in members[1:]:
         parent = fleet.controller_of_domain[each.parent_domain]
+        if each.domain not in leader_of(parent).state.authority.records:
+            continue  # The new key travels in a bundle, which a parent cannot export to a forgotten child.
         if not _list_items(check_revocation, parent, parent.domain) and any(
             "change-key" in item.message
             for item in _list_items(check_revocation, each, parent.domain)
