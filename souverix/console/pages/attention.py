@@ -79,7 +79,7 @@ NEXT_STEPS = {
     "name collision": NextStepLink("View nodes", "nodes"),
     "controller disconnected": NextStepLink("View sync link", "graph"),
     "events dropped": NextStepLink("View dropped events", "audit?reason=EVENTS_DROPPED"),
-    "oidc audience shared": _CONTROLLERS,
+    "OIDC audience shared": _CONTROLLERS,
     "revoked user writes": _AUDIT,
     "provider keys stale": NextStepLink("View rejected sign-ins", "audit?reason=TOKEN_KEY_UNKNOWN"),
     "writes not moved": NextStepLink("View late writes", "/domains/{id}/audit"),

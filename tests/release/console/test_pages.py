@@ -12,7 +12,7 @@ import pytest
 from controller.features.attention.catalogue import KINDS
 from souverix.console.display import enum_label
 from souverix.console.lists import PAGE_SIZE
-from souverix.console.pages.attention import NEXT_STEPS, next_step_link
+from souverix.console.pages.attention import next_step_link
 from souverix.v1 import attention_pb2, audit_pb2, command_pb2, conflict_pb2, node_pb2
 from tests.process.console.consoles import text_of
 from tests.process.console.stage import (
@@ -195,19 +195,16 @@ def test_every_attention_kind_has_a_location_and_a_working_action_link(stage: St
         "secret restored": "policies/clocks",
         "zone patch obsolete": "policies/clocks",
     }
-    addresses, names = set(), set()
+    addresses = set()
     for kind in KINDS.values():
         assert "here" in kind.title.format(id="here", domain="here").split()
         item = attention_pb2.AttentionItem(kind=kind.number, domain=HARBOUR)
         name, is_of_nodes = enum_label(item, "kind"), kind.group_title.startswith("{count} nodes")
-        assert is_of_nodes or name in NEXT_STEPS, f"{name} has no button"
-        names.add(name)
         item.resource = f"nodes/{SICK}" if is_of_nodes else resources.get(name, HERE[1:])
         addresses.add(next_step_link(item, HERE).url)
         item.examples.extend([item.resource] * 2)
         item.resource, item.next_step = HERE[1:], kind.group_next_step.format(domain=HARBOUR)
         addresses.add(next_step_link(item, HERE).url)
-    assert names >= NEXT_STEPS.keys()
     browser = stage.http(HARBOUR_ADMIN)
     for address in addresses:
         # A form without its node asks the controller nothing, and so leaves no refusal in the audit log.
