@@ -51,6 +51,7 @@ _PARTITIONS = {
     "stall": LinkProxy.stall,
     "drop replies": LinkProxy.swallow_replies,
 }
+_PROGRESS_INTERVAL_S = 30
 #: The properties that hold only some time after the load has stopped.
 _AT_REST = (checker.divergences, checker.open_alerts, checker.unverified_peers)
 
@@ -271,7 +272,8 @@ class Run:
 
     def _retry(self, attempt: Callable[[], T]) -> T:
         """Repeats an attempt until it succeeds. Unlike `eventually`, stops as soon as a process has crashed."""
-        deadline_s = time.monotonic() + PATIENCE_S
+        reported_s = time.monotonic()
+        deadline_s = reported_s + PATIENCE_S
         while True:
             self._supervise()
             try:
@@ -279,6 +281,9 @@ class Run:
             except (AssertionError, ApiError) as error:
                 if time.monotonic() > deadline_s:
                     raise TimeoutError(f"stuck for {PATIENCE_S:.0f} s: {error}") from error
+                if time.monotonic() > reported_s + _PROGRESS_INTERVAL_S:
+                    reported_s = time.monotonic()
+                    self._report("  still waiting: " + textwrap.shorten(str(error), 600))
             time.sleep(1)
 
     def _supervise(self) -> None:
