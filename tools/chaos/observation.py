@@ -81,8 +81,9 @@ def list_policies(
 ) -> tuple[str, ...]:
     """Returns the sorted keys of the policies in `domains` that any replica of a controller has. Raises `ApiError`."""
     keys: set[str] = set()
-    # The site's own administrator cannot list the policies of its ancestors.
-    context = cluster.federation.context(controller_domain, of=ROOT)
+    # The site's own administrator cannot list the policies of its ancestors, and the root's administrator rejects
+    # the site's certificate after the revocation.
+    context = cluster.federation.context(controller_domain, of=ROOT if ROOT in domains else SITE)
     for address in context.addresses():
         with Client(replace(context, server=address, retry_for_s=0)) as client:
             policies = client.fetch_all(policy_pb2.ListPoliciesRequest()).policies
