@@ -87,13 +87,13 @@ class Deployment(BenchmarkFederation):
         """Returns the process of a replica."""
         return self.processes[f"{domain}/r{replica}"]
 
-    def count_logged(self, domain: str, message: str) -> int:
-        """Returns how often a domain's first replica has logged a message, including before restarts."""
-        return self.controller(domain).log_path.read_text().count(message)
+    def count_logged(self, domain: str, message: str, replica: int = 1) -> int:
+        """Returns how often a replica has logged a message, including before restarts."""
+        return self.controller(domain, replica).log_path.read_text().count(message)
 
-    def count_lost_leases(self, domain: str) -> int:
-        """Returns how often a domain's first replica has stepped down. A kill does not count."""
-        return self.count_logged(domain, "leadership ended")
+    def count_lost_leases(self, domain: str, replica: int = 1) -> int:
+        """Returns how often a replica has stepped down. A kill does not count."""
+        return self.count_logged(domain, "leadership ended", replica)
 
     @contextmanager
     def stub(self, domain: str, replica: int = 1) -> Iterator[Stub]:

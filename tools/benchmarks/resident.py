@@ -10,7 +10,16 @@ from pathlib import Path
 
 def resident_mib(pid: int | str = "self") -> int:
     """Returns the resident memory of a process in MiB, by default of this one."""
-    found = re.search(r"^VmRSS:\s+(\d+) kB", Path(f"/proc/{pid}/status").read_text(), re.M)
+    return _read_status_mib(pid, "VmRSS")
+
+
+def peak_resident_mib(pid: int | str = "self") -> int:
+    """Returns the highest resident memory that a running process has had, in MiB."""
+    return _read_status_mib(pid, "VmHWM")
+
+
+def _read_status_mib(pid: int | str, name: str) -> int:
+    found = re.search(rf"^{name}:\s+(\d+) kB", Path(f"/proc/{pid}/status").read_text(), re.M)
     assert found
     return int(found[1]) // 1024
 

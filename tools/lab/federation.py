@@ -58,6 +58,12 @@ class LocalFederation(LocalLayout):
 
     #: The host name or address with which `init` and `join` install controllers.
     advertised_host: str = "127.0.0.1"
+    #: The quota and compaction options of separate etcd processes.
+    etcd_storage_options: Sequence[str] = (
+        "--quota-backend-bytes=8589934592",
+        "--auto-compaction-mode=revision",
+        "--auto-compaction-retention=10000",
+    )
 
     processes: dict[str, RunningProcess] = field(default_factory=dict)
     _installed: set[tuple[str, int]] = field(default_factory=set)
@@ -263,9 +269,7 @@ class LocalFederation(LocalLayout):
             f"--listen-peer-urls=http://{peer}",
             f"--initial-advertise-peer-urls=http://{peer}",
             "--initial-cluster=" + ",".join(f"{name}=http://{peers[name]}" for name in members),
-            "--quota-backend-bytes=8589934592",
-            "--auto-compaction-mode=revision",
-            "--auto-compaction-retention=10000",
+            *self.etcd_storage_options,
         ]
         return self._start(f"{member}/etcd", command)
 

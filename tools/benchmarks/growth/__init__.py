@@ -1,6 +1,6 @@
 """Benchmark: how a controller's cost grows with zones, nodes and history.
 
-`python -m tools.benchmarks.growth [PART [OPTION...]]` runs all parts, or one part with other sizes. Controllers run
+`python -m tools.benchmarks.growth [PART [OPTION...]]` runs the default parts, or the named part. Controllers run
 with mTLS and default settings, and CPU time is that of whole processes. Each part's module describes its method.
 """
 

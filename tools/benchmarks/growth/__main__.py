@@ -7,14 +7,14 @@ import inspect
 import sys
 from collections.abc import Sequence
 
-from tools.benchmarks.growth.parts import PARTS, run
+from tools.benchmarks.growth.parts import DEFAULT_PARTS, PARTS, run
 from tools.benchmarks.report import line
 
 
 def main(arguments: Sequence[str]) -> int:
     """Prints the report as one line of JSON. Returns 1 if a part could not finish, and 0 otherwise."""
     parser = argparse.ArgumentParser(prog="python -m tools.benchmarks.growth")
-    subparsers = parser.add_subparsers(dest="part", help="default: all parts")
+    subparsers = parser.add_subparsers(dest="part", help=f"default: {', '.join(DEFAULT_PARTS)}")
     for part, measure in PARTS.items():
         description = inspect.getmodule(measure).__doc__ or ""
         summary = description.partition("\n")[0]

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 from souverix.v1 import node_pb2
 from tools.benchmarks.deployment import Deployment
@@ -24,6 +27,24 @@ def pace(count: int, per_s: float) -> Iterator[int]:
     for number in range(count):
         yield number
         time.sleep(max(0, started_s + (number + 1) / per_s - time.monotonic()))
+
+
+@contextmanager
+def repeat_in_background(action: Callable[[], object], pause_s: float = 0.0) -> Iterator[None]:
+    """Calls `action` in a thread after each pause. Leaving the block waits for the last call, and raises its error."""
+    stopped = threading.Event()
+
+    def run() -> None:
+        while not stopped.wait(pause_s):
+            action()
+
+    with ThreadPoolExecutor(1) as thread:
+        running = thread.submit(run)
+        try:
+            yield
+        finally:
+            stopped.set()
+            running.result()
 
 
 def count_indexed_nodes(deployment: Deployment, domain: str, matching: str = "") -> int | None:

@@ -12,6 +12,7 @@ import grpc
 from souverix.client import ApiError
 from tools.benchmarks.growth import commands, disk, history, stalls, storm, width
 from tools.benchmarks.growth.common import Figures
+from tools.benchmarks.growth.million import costs, synced
 from tools.benchmarks.report import rounded, say
 
 PARTS: dict[str, Callable[..., Figures]] = {
@@ -21,7 +22,12 @@ PARTS: dict[str, Callable[..., Figures]] = {
     "disk": disk.measure,
     "stalls": stalls.measure,
     "storm": storm.measure,
+    "million": costs.measure,
+    "million-synced": synced.measure,
 }
+
+#: The parts with a million nodes take up to an hour, so they run only on request.
+DEFAULT_PARTS = tuple(part for part in PARTS if not part.startswith("million"))
 
 #: Every report has these keys. A figure that was not measured is null.
 MAIN_FIGURES = (
@@ -34,7 +40,7 @@ MAIN_FIGURES = (
 )
 
 
-def run(parts: Iterable[str] = PARTS, **options: Any) -> dict[str, Any]:
+def run(parts: Iterable[str] = DEFAULT_PARTS, **options: Any) -> dict[str, Any]:
     """Runs the parts with `options`, and returns the report.
 
     An overloaded controller is a result too. A part that cannot finish keeps the figures that it has measured, and is

@@ -3,16 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import random
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import cache
-from typing import Any, TypeVar
-
-import uvloop
 
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2
@@ -20,77 +15,34 @@ from tools.benchmarks.deployment import Deployment, deployed
 from tools.benchmarks.growth.common import TIMEOUT_S, count_indexed_nodes, pace
 from tools.benchmarks.growth.simulated_zone import Fact, SimulatedZone
 from tools.benchmarks.growth.stall_probe import enable_health_listener
+from tools.benchmarks.growth.zone_group import ZoneGroup, run_event_loop
 from tools.benchmarks.report import say
 from tools.benchmarks.reports import PLANS, REGION
 from tools.benchmarks.swarm.nodes import actual_state, creation, node_id
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import wait_until
 
-T = TypeVar("T")
-
 #: Returns facts about a node, given its domain and number.
 FactBuilder = Callable[[str, int], Iterable[Fact]]
 
-#: The number of zones that register, or connect for the first time, concurrently.
-SETUP_BATCH = 50
-
 NODES_PER_COMMIT = 100
 
-POLLED_ZONES_PER_S = 2_000
 
 #: At higher report rates, several reports share a commit, as they do in a real zone.
 MAX_COMMITS_PER_S = 50
 
 
-class Region:
+class Region(ZoneGroup[SimulatedZone]):
     """Controls the simulated zones. Node `n` belongs to zone `n % len(zones)`. All methods block."""
 
     def __init__(
         self, deployment: Deployment, plans: Sequence[DomainPlan], loop: asyncio.AbstractEventLoop
     ) -> None:
-        self.deployment = deployment
-        self.zones = [SimulatedZone(deployment, plan) for plan in plans]
+        super().__init__(deployment, [SimulatedZone(deployment, plan) for plan in plans], loop)
         self._controllers = [plan.domain for plan in deployment.plans if plan.replicas]
-        self._loop = loop
-        self._links: list[Future[None]] = []
         self._nodes = 0
         self._random = random.Random(1)
         self._last_reports: dict[SimulatedZone, Fact] = {}
-
-    @property
-    def dials(self) -> int:
-        """The number of connection attempts of all zones so far."""
-        return sum(zone.dials for zone in self.zones)
-
-    def connect(self, zones: Sequence[SimulatedZone]) -> None:
-        """Makes zones dial at once, and waits until they are in sync. Raises `TimeoutError`."""
-        self._links += [asyncio.run_coroutine_threadsafe(zone.run(), self._loop) for zone in zones]
-        self.wait_for(zones, SimulatedZone.is_in_sync, "connect")
-
-    def disconnect(self) -> None:
-        """Closes the connections of all zones without a goodbye."""
-        while self._links:
-            self._links.pop().cancel()
-        self.wait_for(self.zones, lambda zone: not zone.is_in_sync(), "disconnect")
-
-    def wait_for(
-        self,
-        zones: Sequence[SimulatedZone],
-        condition: Callable[[SimulatedZone], bool],
-        action: str,
-    ) -> None:
-        """Waits until all `zones` meet a condition. Raises `TimeoutError`, which names the expected `action`."""
-        deadline_s = time.monotonic() + TIMEOUT_S
-        while late := self._call(lambda: [zone for zone in zones if not condition(zone)]):
-            for link in filter(Future.done, self._links):
-                link.result()
-            if time.monotonic() > deadline_s:
-                raise TimeoutError(
-                    f"{len(late)} of {len(zones)} zones failed to {action}, and the region lost its lease "
-                    f"{self.deployment.count_lost_leases(REGION)} times; last error: {late[0].last_error}"
-                )
-            # Polling a thousand zones would otherwise take much of the time that they need to make progress.
-            time.sleep(max(0.1, len(zones) / POLLED_ZONES_PER_S))
 
     def grow(self, nodes: int, build_extra_facts: FactBuilder = lambda *_: ()) -> None:
         """Adds nodes until there are `nodes`, and waits until the root has indexed them.
@@ -168,12 +120,6 @@ class Region:
         state.components[0].values["sessions"] = str(self._random.randrange(5000))
         return node_id(number), "actual_state", state
 
-    def _call(self, function: Callable[..., T], *arguments: Any) -> T:
-        async def call() -> T:
-            return function(*arguments)
-
-        return asyncio.run_coroutine_threadsafe(call(), self._loop).result()
-
 
 @cache
 def _serialize_state(number: int) -> bytes:
@@ -191,41 +137,15 @@ def start_region(
     started_s = time.monotonic()
     plans = [DomainPlan(f"z{number:04}", REGION, replicas=0) for number in range(zones)]
     domains = [plan.domain for plan in controllers]
-    with deployed([*controllers, *plans], measured) as deployment, _run_event_loop() as loop:
+    with deployed([*controllers, *plans], measured) as deployment, run_event_loop() as loop:
         enable_health_listener(deployment, REGION)
         for domain in domains:
             deployment.start_etcd(domain)
             deployment.start_controller(domain)
         region = Region(deployment, plans, loop)
-        deployment.wait_for_authority(REGION)
-        with deployment.client(REGION) as client, ThreadPoolExecutor(SETUP_BATCH) as callers:
-            list(callers.map(client.call, [deployment.registration(plan.domain) for plan in plans]))
-        say(f"registered {zones} zones after {time.monotonic() - started_s:.0f} s")
-        for start in range(0, zones, SETUP_BATCH):
-            region.connect(region.zones[start : start + SETUP_BATCH])
+        region.join()
         pids = {domain: deployment.controller(domain).pid for domain in domains}
         say(
             f"connected {zones} zones after {time.monotonic() - started_s:.0f} s; process IDs: {pids}"
         )
         yield region
-
-
-@contextmanager
-def _run_event_loop() -> Iterator[asyncio.AbstractEventLoop]:
-    loop, stopped = uvloop.new_event_loop(), asyncio.Event()
-
-    def run() -> None:
-        with asyncio.Runner(loop_factory=lambda: loop) as runner:
-            runner.run(stopped.wait())
-
-    with ThreadPoolExecutor(1) as thread:
-        running = thread.submit(run)
-        # A full garbage collection would pause all zones at once for seconds, and their links could time out.
-        thresholds = gc.get_threshold()
-        gc.set_threshold(*thresholds[:2], 2**30)
-        try:
-            yield loop
-        finally:
-            gc.set_threshold(*thresholds)
-            loop.call_soon_threadsafe(stopped.set)
-            running.result()

@@ -1,7 +1,7 @@
 """A zone controller reduced to the real state machine and sync session, so that one process can run a thousand.
 
-Each zone has its own keys, mTLS connection and in-memory log. This is the only module of the growth benchmark that
-depends on the sync internals. It mirrors `controller/sync/driver.py` and `controller/sync/dialer.py`.
+Each zone has its own keys, mTLS connection and in-memory log. This module mirrors `controller/sync/driver.py` and
+`controller/sync/dialer.py`.
 """
 
 from __future__ import annotations
@@ -177,7 +177,7 @@ class SimulatedZone:
                 self._session.transport.put(effect.frame, is_backlog=effect.is_backlog)
                 self._may_have_frames.set()
             elif isinstance(effect, ReadLog):
-                commits = self._log[effect.first_offset :]
+                commits = self._read_log(effect.first_offset)
                 self._execute(self._session.on_log_read(commits, monotonic_ms()))
             elif isinstance(effect, Ingest):
                 self._ingest(effect)
@@ -204,7 +204,7 @@ class SimulatedZone:
             return
         built = proposal.build(os.urandom(16), "r1", 1)
         applied = self._state.apply(built.commit.offset, built.commit, built.prepared)
-        self._log.append(built.commit)
+        self._append_to_log(built.commit)
         self._execute(
             self._session.on_commit(
                 monotonic_ms(),
@@ -212,6 +212,12 @@ class SimulatedZone:
                 is_routine=is_routine_upstream(self._state, self.domain, applied),
             )
         )
+
+    def _append_to_log(self, commit: event_pb2.Commit) -> None:
+        self._log.append(commit)
+
+    def _read_log(self, first_offset: int) -> list[event_pb2.Commit]:
+        return self._log[first_offset:]
 
     def _read_clocks(self) -> tuple[int, int]:
         return monotonic_ms(), self._clock.read(wall_ms())

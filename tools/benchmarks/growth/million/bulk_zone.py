@@ -1,0 +1,133 @@
+"""A simulated zone that signs its nodes' events without merging them, so that one process can run a million nodes."""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Iterable, Mapping
+
+import zstandard
+
+from controller.sync.driver import monotonic_ms, wall_ms
+from federation.events import chain
+from federation.events.aspects import ACTUAL_STATE
+from federation.events.codec import stream_from_message, stream_to_message
+from federation.events.identifiers import Aspect, StreamId
+from federation.rules.streams import ReceivedRun, get_own_stream
+from federation.sync.effects import Deliver, Effect, Send
+from souverix.internal.v1 import event_pb2, sync_pb2
+from souverix.v1 import node_pb2
+from tools.benchmarks.growth.million import records
+from tools.benchmarks.growth.simulated_zone import SimulatedZone
+from tools.lab.layout import DomainPlan, LocalLayout
+
+COMMITS_PER_READ = 64
+
+#: A prime. Stepping by it visits all nodes, in an order that is unrelated to their order in the root's store.
+REPORT_STRIDE = 1_000_003
+
+
+class BulkZone(SimulatedZone):
+    """A zone with a compressed log, which also serves its nodes' blobs. New nodes take the next of `numbers`."""
+
+    def __init__(self, layout: LocalLayout, plan: DomainPlan, numbers: range) -> None:
+        super().__init__(layout, plan)
+        #: The subject and content of the last report from `send_reports`.
+        self.last_report: tuple[str, node_pb2.ActualState] | None = None
+        self._numbers = numbers
+        self._compressed_log: list[bytes] = []
+        #: For each node, the sequence number of the report that its next report supersedes.
+        self._report_sequences = array("Q")
+        self._report_cursor = 0
+
+    @property
+    def node_count(self) -> int:
+        """The number of nodes in the zone."""
+        return len(self._report_sequences)
+
+    def add_nodes(self, count: int, has_serials: bool) -> None:
+        """Writes the records of `count` new nodes in one commit."""
+        numbers = self._numbers[self.node_count :][:count]
+        self._report_sequences.extend([0] * count)
+        self._write_events(
+            {
+                number: records.build_node(self.domain, number, has_serial=has_serials)
+                for number in numbers
+            }
+        )
+
+    def send_reports(self, count: int) -> None:
+        """Sends reports of the next `count` nodes upstream in one commit. `count` must not exceed `node_count`."""
+        reports = {number: records.build_report(number) for number in self._pick_reporters(count)}
+        self._write_events({number: {ACTUAL_STATE: event} for number, event in reports.items()})
+        _, event = reports.popitem()
+        self.last_report = event.subject, event.actual_state
+
+    def _pick_reporters(self, count: int) -> list[int]:
+        turns = range(self._report_cursor, self._report_cursor + count)
+        self._report_cursor += count
+        return [self._numbers[turn * REPORT_STRIDE % self.node_count] for turn in turns]
+
+    def _write_events(self, nodes: Mapping[int, Mapping[Aspect, event_pb2.Event]]) -> None:
+        now_ms, origin = wall_ms(), self._identity.origin
+        term = self._state.authority.get_term(self.domain)
+        runs: dict[StreamId, list[bytes]] = {}
+        for number, events in nodes.items():
+            node, index = records.NODE_ID_FORMAT % number, self._numbers.index(number)
+            header = event_pb2.Event(subject=f"nodes/{node}", principal=f"node:{node}", term=term)
+            for aspect, event in events.items():
+                stream = get_own_stream(self.domain, origin, aspect)
+                run = runs.setdefault(stream, [])
+                event.MergeFrom(header)
+                event.stamp = self._clock.tick(now_ms)
+                if aspect == ACTUAL_STATE:
+                    event.own_seen = self._report_sequences[index]
+                    self._report_sequences[index] = self._state.received(stream) + len(run) + 1
+                run.append(event.SerializeToString())
+        commit = event_pb2.Commit(
+            offset=self._state.next_offset,
+            time_ms=now_ms,
+            clock=self._clock.read(now_ms),
+            runs=[self._sign(stream, runs[stream]) for stream in sorted(runs)],
+        )
+        self._apply_signed(commit)
+        self._append_to_log(commit)
+        self._execute(self._session.on_commit(monotonic_ms(), tree_changed=False, is_routine=False))
+
+    def _sign(self, stream: StreamId, events: list[bytes]) -> event_pb2.Run:
+        received = self._state.received(stream)
+        chain_hash = chain.extend_chain(self._state.chain_hash(stream), events)
+        seal = chain.seal(self._signer, stream, received + len(events), chain_hash)
+        return event_pb2.Run(
+            stream=stream_to_message(stream), first_sequence=received + 1, events=events, seal=seal
+        )
+
+    def _apply_signed(self, commit: event_pb2.Commit) -> None:
+        """Advances the zone's streams as if the commit's events had been pruned."""
+        runs = {
+            (stream_from_message(run.stream), run.first_sequence): ReceivedRun(
+                run.seal, [None] * len(run.events), verified=True
+            )
+            for run in commit.runs
+        }
+        self._state.apply(commit.offset, commit, runs)
+
+    def _execute(self, effects: Iterable[Effect]) -> None:
+        for effect in effects:
+            if isinstance(effect, Deliver):
+                super()._execute(map(self._serve_chunk, effect.frame.want_chunks.digests))
+            else:
+                super()._execute([effect])
+
+    def _serve_chunk(self, digest: str) -> Send:
+        chunk = sync_pb2.Chunk(domain=self.domain, digest=digest, data=records.get_chunk(digest))
+        return Send(sync_pb2.Frame(chunk=chunk))
+
+    def _append_to_log(self, commit: event_pb2.Commit) -> None:
+        # The compressor's result keeps a buffer of the uncompressed size, which a copy releases.
+        self._compressed_log.append(
+            bytes(memoryview(zstandard.compress(commit.SerializeToString(), 1)))
+        )
+
+    def _read_log(self, first_offset: int) -> list[event_pb2.Commit]:
+        page = self._compressed_log[first_offset : first_offset + COMMITS_PER_READ]
+        return [event_pb2.Commit.FromString(zstandard.decompress(data)) for data in page]

@@ -1,0 +1,56 @@
+"""Fills a stopped root's store by copying its nodes. This is the only module that depends on the store's schema.
+
+The copies are not in the event log, so they disappear if the root rebuilds its store.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+from zlib import crc32
+
+from controller.readmodel.store import checksums
+from tools.benchmarks.growth.million.records import NODE_ID_FORMAT
+
+_RING_TABLES = ("reports", "summaries")
+
+_PLAN_COPIES = """
+CREATE TEMP TABLE copies AS
+WITH RECURSIVE numbers(n) AS (SELECT :originals UNION ALL SELECT n + 1 FROM numbers WHERE n + 1 < :total),
+    originals AS MATERIALIZED (SELECT subjects.id, name, subject FROM subjects JOIN domains ON domains.id = domain)
+SELECT (SELECT max(id) FROM subjects) + 1 + n - :originals AS copy, id AS original, printf(:format, n) AS name,
+    subject_seed(name, printf(:format, n)) AS seed
+FROM numbers CROSS JOIN originals ON subject = printf(:format, n % :originals) WHERE n < :total
+"""
+
+#: A node that has a report flips the lowest bit of the seed for its aspects.
+_COPY_SUBJECTS = """
+INSERT INTO subjects
+SELECT copy, domain, name, pinned, mark, seed + 2 * mark + pinned, crc32(link, seed),
+    crc32(aspects, seed + 1 - 2 * (seed % 2)), crc32(ifnull(history, x''), seed), link, aspects, history
+FROM copies CROSS JOIN subjects ON id = original
+"""
+
+_COPY_RING_VALUES = """
+INSERT INTO {name}_entries (owner, checksum, data)
+SELECT copy, crc32(data, seed), data
+FROM copies CROSS JOIN {name}_pointers AS pointers ON pointers.owner = original CROSS JOIN {name}_entries ON id = entry;
+INSERT INTO {name}_pointers SELECT owner, id FROM {name}_entries WHERE owner >= (SELECT min(copy) FROM copies);
+"""
+
+
+def copy_nodes(data_dir: Path, originals: int, total: int) -> None:
+    """Grows a store from `originals` to `total` nodes. Node `n` is a copy of node `n % originals`."""
+    with closing(sqlite3.connect(data_dir / "store.sqlite", isolation_level=None)) as store:
+        store.executescript("PRAGMA synchronous = OFF; PRAGMA cache_size = -200000")
+        store.create_function("crc32", 2, crc32)
+        store.create_function("subject_seed", 2, checksums.subject_seed)
+        checksums.track_totals(store)
+        store.execute(
+            _PLAN_COPIES,
+            {"originals": originals, "total": total, "format": f"nodes/{NODE_ID_FORMAT}"},
+        )
+        store.execute(_COPY_SUBJECTS)
+        for name in _RING_TABLES:
+            store.executescript(_COPY_RING_VALUES.format(name=name))
