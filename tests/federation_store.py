@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from federation.events.aspects import ACTUAL_STATE
+from federation.events.codec import Write
 from federation.rules.packed_columns import Columns, unpack_columns
 from federation.state.applied import AppliedCommit
 from federation.state.digests import Section
@@ -21,6 +23,7 @@ class MemoryStore:
         self.rows: dict[tuple[str, str], bytes] = {}
         self.parts: dict[str, bytes] = {}
         self.loads = 0
+        self._unsaved_reports: dict[tuple[str, str], Write] = {}
         self._dirty: set[tuple[str, str]] = set()
         self._state: FederationState | None = None
         self._recorder: CheckpointRecorder | None = None
@@ -28,6 +31,7 @@ class MemoryStore:
     def follow(self, state: FederationState) -> None:
         """Starts with an empty state."""
         self._state = state
+        self._unsaved_reports.clear()
         self._recorder = CheckpointRecorder(state)
         state.table.attach(self)
 
@@ -58,6 +62,9 @@ class MemoryStore:
         for name in changed.dropped:
             del self.parts[name]
         self._recorder.evict_index_pages(self.load_page)
+        for domain, node in self._unsaved_reports:
+            self.rows[domain, node] = pack_aspects(self.peek(domain, [node])[node])
+        self._unsaved_reports.clear()
         for subject in self._dirty:
             aspects = self._state.table.get_if_hot(*subject)
             # The subject is not in memory and was not written. Only computed values changed.
@@ -82,9 +89,24 @@ class MemoryStore:
         """See `ColdSubjects.peek`."""
         assert self._state is not None
         decoder = self._state.decoder
+        stored = {name: unpack_aspects(self.rows[domain, name], decoder) for name in subjects}
+        for subject, aspects in stored.items():
+            if report := self._unsaved_reports.get((domain, subject)):
+                aspects[ACTUAL_STATE] = (report,)
+        return stored
+
+    def peek_reports(self, domain: str, subjects: Sequence[str]) -> dict[str, Write]:
+        """See `ColdSubjects.peek_reports`."""
         return {
-            subject: unpack_aspects(self.rows[domain, subject], decoder) for subject in subjects
+            subject: aspects[ACTUAL_STATE][0]
+            for subject, aspects in self.peek(domain, subjects).items()
+            if len(aspects.get(ACTUAL_STATE, ())) == 1
         }
+
+    def replace_report(self, domain: str, previous: Write, report: Write) -> bool:
+        """See `ColdSubjects.replace_report`."""
+        self._unsaved_reports[domain, report.subject] = report
+        return True
 
 
 def contents(state: FederationState) -> dict[str, object]:

@@ -13,6 +13,7 @@ from federation.events.aspects import (
     LINK_STATE,
     PLACEMENT,
 )
+from federation.events.codec import Write
 from federation.state.state import FederationState
 from federation.state.table import Aspects
 from souverix.v1 import lifecycle_pb2, node_pb2
@@ -65,6 +66,13 @@ def compute_flags(domain: str, aspects: Aspects) -> int:
     if LINK_STATE in aspects:
         flags |= HAS_LINK
     return flags
+
+
+def may_change_flags(
+    previous: Write[node_pb2.ActualState], report: Write[node_pb2.ActualState]
+) -> bool:
+    """Returns whether `compute_flags` may have a different result after `report` has replaced `previous`."""
+    return previous.unchecked_body().runtime.health != report.unchecked_body().runtime.health
 
 
 def may_have_flags(state: FederationState, domain: str, subject: str, mask: int) -> bool:

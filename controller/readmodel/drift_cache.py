@@ -4,7 +4,8 @@ Invariant: nodes with the same cache key have the same drift. The key consists o
 releases, a digest of the relevant node records, and the node's tags that policies select on.
 
 For example, if 10,000 nodes differ only in running version 1.0 or 2.0, a policy change costs two comparisons. Nodes
-whose drift depends on the time or on measurements are never cached.
+whose drift depends on the time are never cached. Measured values enter the node's digest only as `LimitResults`. These
+identify their limits, so after a limit has changed, no cached comparison matches a node until it is read again.
 
 This design is specific to Souverix. The comparison itself is in `controller/fleet/twin/drift.py`.
 """
@@ -39,6 +40,7 @@ from controller.fleet.twin.component_views import (
 )
 from controller.fleet.twin.drift import NodeDrift
 from controller.fleet.twin.hops import is_behind_air_gap
+from controller.fleet.twin.value_limits import DomainLimits, LimitResults
 from controller.readmodel.column_types import NEVER
 from federation.events.aspects import (
     ACTUAL_STATE,
@@ -74,7 +76,7 @@ MAX_CACHED_COMPARISONS = 32_768
 DIGEST_BYTES = 16
 _END = b"\1"
 
-#: Input digest for a node whose drift depends on the time or on measurements, and so cannot be cached.
+#: Input digest for a node whose drift depends on the time, and so cannot be cached.
 UNCACHEABLE = b""
 
 
@@ -138,21 +140,25 @@ class RowInputs(NamedTuple):
 
 
 def digest_node_inputs(
-    domain: str, subject: str, bodies: Bodies, get_assigned_node: Callable[[], AssignedNode]
+    domain: str,
+    subject: str,
+    bodies: Bodies,
+    limit_results: LimitResults,
+    get_assigned_node: Callable[[], AssignedNode],
 ) -> bytes:
     """Returns a digest of the node records that determine its drift.
 
     Tags are excluded, because only tags used by policies matter. `get_assigned_node` is only called if the node has
     an assignment or is expecting one.
     """
-    if bodies.get(DRIFT_WAIVER) is not None:
+    if bodies.get(DRIFT_WAIVER) is not None or limit_results.depends_on_time:
         return UNCACHEABLE
     desired_state, actual_state = bodies.get(DESIRED_STATE), bodies.get(ACTUAL_STATE)
     spec = bodies.get(NODE_SPEC) or node_pb2.NodeSpec()
     parts = [
         b"\0" if desired_state is None else desired_state.SerializeToString(deterministic=True)
     ]
-    parts.append(spec.component_type.encode())
+    parts += spec.component_type.encode(), limit_results.serialize()
     placement = bodies.get(PLACEMENT)
     if NODE_ASSIGNMENT in bodies or (placement is not None and placement.assignment_generation):
         parts += _iter_assignment_inputs(get_assigned_node())
@@ -259,6 +265,7 @@ class DomainInputsCache:
     def __init__(self, state: FederationState) -> None:
         self._state = state
         self._by_domain: dict[str, DomainInputs] = {}
+        self._limits: dict[str, DomainLimits] = {}
         #: The tags that a domain's policies select on, keyed by the digest of those policies.
         self._tags: dict[bytes, frozenset[str]] = {b"": frozenset()}
         #: The digest of each domain's own artifacts and releases.
@@ -268,6 +275,7 @@ class DomainInputsCache:
     def invalidate(self) -> None:
         """Clears the cache. Call this when a policy, an artifact, a timestamp cap or the domain tree changes."""
         self._by_domain.clear()
+        self._limits.clear()
         self._releases.clear()
         self._tags = {b"": frozenset()}
         self._timestamp_caps = None
@@ -310,6 +318,12 @@ class DomainInputsCache:
                 policies_digest, timestamp_caps, has_supply_policy
             )
         return domain_inputs
+
+    def get_limits(self, domain: str) -> DomainLimits:
+        """Returns the value limits that may apply to a domain's nodes."""
+        if domain not in self._limits:
+            self._limits[domain] = DomainLimits(histories_on_path(self._state, domain))
+        return self._limits[domain]
 
     def selector_tags(self, domain: str) -> frozenset[str]:
         """Returns the tags that the domain's own and inherited policies select on."""

@@ -136,7 +136,8 @@ class IdIndex:
     def _search(self, key: bytes, side: Literal["left", "right"]) -> int:
         """Returns the insertion point for an ID in the sorted index, which excludes buffered IDs."""
         search = bisect_left if side == "left" else bisect_right
-        return search(self._order, key, key=self._ids.__getitem__)
+        # A memory view and `item` return plain Python values, which are much faster than NumPy scalars.
+        return search(self._order.data, key, key=self._ids.item)
 
     def _insert_sorted(self, rows: _Order) -> None:
         """Merges rows into the sorted index. The rows that are already indexed always form a prefix of the array."""

@@ -30,17 +30,12 @@ from collections.abc import (
     Sequence,
 )
 from itertools import chain, islice
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 from google.protobuf.message import DecodeError
 
-from controller.fleet.assignment.record import (
-    has_only_progressed,
-    read_assignment,
-    serialize_outline,
-)
 from controller.fleet.revisions.history import REVISION_ASPECTS
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.drift import DriftAnalyzer
@@ -51,7 +46,7 @@ from controller.readmodel.columns import COMPARE, READ, NodeColumns
 from controller.readmodel.domain_summaries import DomainTree, OldestReports
 from controller.readmodel.drift_cache import DomainInputsCache, DriftCacheKey, RowInputs
 from controller.readmodel.graph_index import GraphIndex
-from controller.readmodel.node_summary import NOT_BEFORE_REPORT, measured_fields, observed_fields
+from controller.readmodel.observed_rows import observe_rows
 from controller.readmodel.redundancy_groups import GroupIndex
 from controller.readmodel.store.connections import StoreFileCorrupt
 from controller.readmodel.stored_summary import FORMAT_ID, pack, unpack
@@ -60,7 +55,7 @@ from controller.readmodel.trust_scores import (
     invalidate_trust_after_commit,
     invalidate_trust_after_restore,
 )
-from controller.scheduling.time_slices import TimeSlicer
+from controller.scheduling.time_slices import BacklogSlicer, TimeSlicer
 from federation.events.aspects import (
     ACTUAL_STATE,
     ADMISSION,
@@ -87,6 +82,11 @@ SLICE = 4
 
 #: Slice size for background work. It takes about half a millisecond, which does not noticeably delay RPCs.
 BACKGROUND_SLICE = 2
+
+#: With at least `BACKLOG_NODES` pending nodes, the read model gets more time, and uses larger slices, which cost less
+#: per node. Such a slice takes a few milliseconds.
+BACKLOG_NODES = 1_000
+BACKLOG_SLICE = 16
 
 #: Number of observed-field updates that cost as much as one full read.
 OBSERVED_PER_READ = 16
@@ -121,8 +121,6 @@ CHANGE_BY_ASPECT: Final[Mapping[Aspect, NodeChange]] = {
     LINK_STATE: NodeChange.FACTS,
     NODE_ASSIGNMENT: NodeChange.PROGRESS,
 }
-
-_READ_COLUMNS = ("domain", "present", "conflicted", "has_limits", "report_digest", "report_ms")
 
 #: Aspects that do not trigger a full read of the node.
 _NO_FULL_READ_ASPECTS = frozenset({*HISTORY_ASPECTS, *CHANGE_BY_ASPECT})
@@ -191,15 +189,29 @@ class LiveColumns:
             self._wake_event.clear()
             self._is_in_burst = len(self._partial_updates) >= BURST_REPORTS
             self.columns.mark_expired(self._now_ms())
-            while True:
-                start_s = time.monotonic()
-                if not self.refresh_slice(BACKGROUND_SLICE if self.has_caught_up else SLICE):
-                    break
-                elapsed_s = time.monotonic() - start_s
-                # During the initial load, unread nodes are missing from query results, so run at full speed.
-                # Afterwards, throttle the work, because a node is likely to change again before it is queried.
-                await (time_slicer.pause(elapsed_s) if self.has_caught_up else asyncio.sleep(0))
+            await self._refresh_pending(time_slicer)
             self.has_caught_up = True
+
+    async def _refresh_pending(self, time_slicer: TimeSlicer) -> None:
+        """Refreshes nodes until none is pending.
+
+        The work is normally throttled, because a node is likely to change again before it is queried. Once there is a
+        backlog, it gets more time until it is done.
+        """
+        slicer: TimeSlicer | BacklogSlicer = time_slicer
+        limit = BACKGROUND_SLICE
+        while True:
+            if slicer is time_slicer and self._has_backlog():
+                slicer, limit = BacklogSlicer(), BACKLOG_SLICE
+            start_s = time.monotonic()
+            if not self.refresh_slice(limit):
+                return
+            # During the initial load, unread nodes are missing from query results, so run at full speed.
+            spent_s = time.monotonic() - start_s
+            await (slicer.pause(spent_s) if self.has_caught_up else asyncio.sleep(0))
+
+    def _has_backlog(self) -> bool:
+        return self.freshness().pending >= BACKLOG_NODES
 
     @contextlib.contextmanager
     def listen(self, listener: RowListener) -> Iterator[None]:
@@ -365,8 +377,9 @@ class LiveColumns:
         self.start()
         self.columns.mark_expired(self._now_ms())
         deadline_s = time.monotonic() + MAX_WAIT_S
+        limit = BACKLOG_SLICE if self._has_backlog() else SLICE
         # The sleep only yields to other tasks; there is no event to wait for.
-        while self.refresh_slice(SLICE) and time.monotonic() < deadline_s:  # noqa: ASYNC110
+        while self.refresh_slice(limit) and time.monotonic() < deadline_s:  # noqa: ASYNC110
             await asyncio.sleep(0)
         return self.freshness()
 
@@ -460,14 +473,15 @@ class LiveColumns:
         """Refreshes the measurement and link state fields of the given nodes. Nodes that need a full read are marked
         dirty.
         """
-        state_view = self._scan(changes)
         by_change: dict[NodeChange, list[str]] = {}
         for subject, change in changes.items():
             del self._partial_updates[subject]
             if subject not in self._dirty_subjects:
                 by_change.setdefault(change, []).append(subject)
         for change, subjects in by_change.items():
-            rows, to_read = observe_rows(self.columns, state_view, subjects, change)
+            rows, to_read = observe_rows(
+                self.columns, self._state, self.domain_inputs, subjects, change
+            )
             self._dirty_subjects.update(dict.fromkeys(to_read))
             if len(rows) and (visible_change := change & ~NodeChange.PROGRESS):
                 self._notify_listeners(rows, visible_change)
@@ -629,67 +643,6 @@ class LiveColumns:
 
 def _wall_ms() -> int:
     return time.time_ns() // 1_000_000
-
-
-def observe_rows(
-    columns: NodeColumns, state_view: StateScan, subjects: list[str], change: NodeChange
-) -> tuple[npt.NDArray[np.int64], list[str]]:
-    """Refreshes the measurement, link state and rollout progress fields of the given nodes, without a full read.
-
-    Args:
-        columns: The node table to update.
-        state_view: The replicated state to read.
-        subjects: The nodes that have changed, as "nodes/ID".
-        change: Any combination of a new report (MEASUREMENTS), link state (FACTS) and assignment progress (PROGRESS).
-
-    Returns:
-        The updated rows, and the nodes that need a full read instead.
-    """
-    has_report, has_steps = NodeChange.MEASUREMENTS in change, NodeChange.PROGRESS in change
-    read_fields = measured_fields if change is NodeChange.MEASUREMENTS else observed_fields
-    domains = columns.values["domain"].values
-    codes, present, conflicted, has_limits, digests, report_ms = map(columns.column, _READ_COLUMNS)
-    fields_by_row: dict[int, dict[str, Any]] = {}
-    to_read = []
-    for subject in subjects:
-        row = columns.ids.find_row(subject.partition("/")[2])
-        if row is None or not present[row] or conflicted[row] or (has_report and has_limits[row]):
-            to_read.append(subject)
-            continue
-        try:
-            domain = domains[codes[row]]
-            progress = (
-                _read_progress(columns, row, state_view, domain, subject) if has_steps else {}
-            )
-            fields = None if progress is None else read_fields(state_view, domain, subject)
-            if fields and progress:
-                fields |= progress
-        except Exception:  # noqa: BLE001 the full read hits the same error and logs it
-            fields = None
-        if (
-            fields
-            and fields["report_digest"] == digests.item(row)
-            and fields["report_ms"] >= report_ms.item(row)
-        ):
-            fields_by_row[row] = fields
-        else:
-            to_read.append(subject)
-    rows = np.array(list(fields_by_row), np.int64)
-    if fields_by_row:
-        columns.put_fields(rows, list(fields_by_row.values()))
-        for name in NOT_BEFORE_REPORT:
-            column = columns.column(name)
-            column[rows] = np.maximum(column[rows], report_ms[rows])
-    return rows, to_read
-
-
-def _read_progress(
-    columns: NodeColumns, row: int, state_view: StateScan, domain: str, subject: str
-) -> dict[str, Any] | None:
-    """Returns the updated "steps" field, or None if the node's pinned revisions may have changed too."""
-    old_outline = columns.values["steps"].values[columns.column("steps").item(row)]
-    new_outline = serialize_outline(read_assignment(state_view, domain, subject))
-    return {"steps": new_outline} if has_only_progressed(old_outline, new_outline) else None
 
 
 class CompareResult(NamedTuple):

@@ -7,7 +7,7 @@ from the same records.
 
 Most commits only change measurements or link state. The fields derived from these are called *observed* fields, and can
 be updated on their own. The code for the other fields receives neither input, so it cannot depend on them by accident.
-The exception is drift, which reads measurements if `has_limits` is set.
+The exception is drift, which checks measurements against value limits. `report_digest` therefore covers the results.
 """
 
 from __future__ import annotations
@@ -58,6 +58,7 @@ from controller.fleet.twin.measurements import (
     remove_invalid_measurements,
 )
 from controller.fleet.twin.node import NODE_ASPECTS, LocatedNode, has_unconfirmed_writes
+from controller.fleet.twin.value_limits import DomainLimits, LimitResults
 from controller.readmodel.column_types import (
     NEVER,
     EnumNumber,
@@ -96,7 +97,7 @@ from federation.state.scan import StateScan
 from souverix.v1 import node_pb2
 
 #: Increment this whenever the same records produce a different summary, for example when the drift rules change.
-SUMMARY_VERSION = 16
+SUMMARY_VERSION = 17
 
 #: Clock skew is clamped to this value (68 years) to fit its column.
 MAX_AHEAD_S = 2**31 - 1
@@ -209,7 +210,7 @@ class NodeSummary(NamedTuple):
     applied_ms: Int64 = NEVER
     #: When the node's last report took effect.
     report_ms: Int64 = NEVER
-    #: Hash of the last report, excluding measurements.
+    #: Hash of the last report, with `LimitResults` in place of its measurements.
     report_digest: Int64 = 0
     #: The time up to which the last report is known to be accurate (see `controller/fleet/twin/connectivity.py`).
     unchanged_until_ms: Int64 = NEVER
@@ -296,7 +297,8 @@ def summarize_node(
     state_view: StateView,
     analyzer: DriftAnalyzer,
     located_node: LocatedNode,
-    compare: Callable[[Bodies], tuple[DriftComparison, int]] | None = None,
+    compare: Callable[[Bodies, LimitResults], tuple[DriftComparison, int]] | None = None,
+    limits: DomainLimits | None = None,
 ) -> NodeSummary:
     """Computes the summary of an existing node.
 
@@ -305,6 +307,7 @@ def summarize_node(
         analyzer: Computes the node's drift if `compare` is not given.
         located_node: The node and its home domain.
         compare: Given the node's records, returns its (possibly cached) drift comparison and that result's expiry time.
+        limits: The value limits of the node's domain, if the caller has cached them.
     """
     domain, subject = located_node.placement.domain, located_node.subject
     values = get_siblings_by_key(state_view, domain, subject, NODE_ASPECTS)
@@ -312,14 +315,16 @@ def summarize_node(
     bodies: Bodies = {
         aspect: write.body() for aspect, write in winners.items() if aspect in _READ_ASPECTS
     }
+    limits, limit_results = limits or analyzer.get_limits(domain), LimitResults()
     if ACTUAL_STATE in bodies:
+        limit_results = limits.check(bodies[ACTUAL_STATE])
         clear_measurements(bodies[ACTUAL_STATE])
     if compare is not None:
-        comparison, valid_until_ms = compare(bodies)
+        comparison, valid_until_ms = compare(bodies, limit_results)
     else:
         drift = analyzer.compute_drift(located_node)
         comparison, valid_until_ms = summarize_drift(drift), drift.valid_until_ms
-    fields = _compute_observed_fields(state_view, domain, subject, winners)
+    fields = _compute_observed_fields(state_view, domain, subject, winners, limits)
     fields |= _copy_fields(_STEADY_READERS, bodies) | _derive_fields(bodies)
     if (desired := winners.get(DESIRED_STATE)) is not None:
         fields["desired_ms"] = get_effective_ms(
@@ -341,7 +346,9 @@ def summarize_node(
     )
 
 
-def observed_fields(state_view: StateScan, domain: str, subject: str) -> dict[str, Any] | None:
+def observed_fields(
+    state_view: StateScan, domain: str, subject: str, limits: DomainLimits
+) -> dict[str, Any] | None:
     """Returns a node's measurement and link state fields by name, or None if the node has concurrent writes.
 
     If only the link state and report have changed, and `report_digest` is the same, all other fields are unchanged.
@@ -352,21 +359,7 @@ def observed_fields(state_view: StateScan, domain: str, subject: str) -> dict[st
             return None
         if aspect in _NODE_ASPECTS:
             winners[aspect] = siblings[0]
-    return _compute_observed_fields(state_view, domain, subject, winners)
-
-
-def measured_fields(state_view: StateScan, domain: str, subject: str) -> dict[str, Any] | None:
-    """Returns the summary fields that are derived from a node's latest measurements.
-
-    Returns None if the node has no report or has concurrent reports. If a newer report is the only change, the caller
-    only has to update these fields and advance the `NOT_BEFORE_REPORT` fields to the report time.
-    """
-    siblings = state_view.aspects(domain, subject).get(ACTUAL_STATE, ())
-    return (
-        _compute_measured_fields(state_view, domain, subject, siblings[0])
-        if len(siblings) == 1
-        else None
-    )
+    return _compute_observed_fields(state_view, domain, subject, winners, limits)
 
 
 #: Observed fields that are the later of `report_ms` and a time that does not depend on the report.
@@ -508,10 +501,13 @@ def _get_reported_release(actual: node_pb2.ActualState, component_type: str) -> 
     return versions, to_component_versions(hashes, primary_name), actual.policy_version
 
 
-def _compute_measured_fields(
-    state_view: StateView, domain: str, subject: str, write: Write
+def measured_fields(
+    state_view: StateView, domain: str, subject: str, write: Write, limits: DomainLimits
 ) -> dict[str, Any]:
     """Computes the summary fields that are derived from a report's measurements.
+
+    If a newer report is the only change, and `report_digest` is the same, the caller only has to update these fields
+    and advance the `NOT_BEFORE_REPORT` fields to the report time.
 
     Only the measurement fields of the report are validated, so this function must not interpret any other field.
     """
@@ -523,23 +519,24 @@ def _compute_measured_fields(
     )
     reported_ms = optional_ms(report, "report_time")
     fields["clock_ahead_s"] = 0 if reported_ms is None else _seconds_ahead(reported_ms, report_ms)
+    limit_results = limits.check(report)
     clear_measurements(report)
-    fields["report_digest"] = hash_report(report)
+    fields["report_digest"] = hash_report(report, limit_results.serialize())
     return fields
 
 
 def _compute_observed_fields(
-    state_view: StateView, domain: str, subject: str, winners: Winners
+    state_view: StateView, domain: str, subject: str, winners: Winners, limits: DomainLimits
 ) -> dict[str, Any]:
     """Computes the summary fields that are derived from a node's measurements and link state.
 
-    Any field that depends on the report must come from `_compute_measured_fields` or be listed in `NOT_BEFORE_REPORT`.
+    Any field that depends on the report must come from `measured_fields` or be listed in `NOT_BEFORE_REPORT`.
     """
     fields = dict(_OBSERVED)
     link_write, report_write = winners.get(LINK_STATE), winners.get(ACTUAL_STATE)
     link = None if link_write is None else link_write.body()
     if report_write is not None:
-        fields |= _compute_measured_fields(state_view, domain, subject, report_write)
+        fields |= measured_fields(state_view, domain, subject, report_write, limits)
         fields["unchanged_until_ms"] = unchanged_until_ms(link, fields["report_ms"])
     if link is not None:
         bodies: Any = {LINK_STATE: link}

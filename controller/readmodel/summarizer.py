@@ -10,6 +10,7 @@ from controller.fleet.state_view import (
 )
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import LocatedNode
+from controller.fleet.twin.value_limits import LimitResults
 from controller.readmodel.drift_cache import (
     UNCACHEABLE,
     ComparisonCache,
@@ -40,13 +41,14 @@ class Summarizer:
         domain_inputs = self.domain_inputs.get(located_node.placement.domain)
         inputs = UNCACHEABLE
 
-        def compare(bodies: Bodies) -> tuple[DriftComparison, int]:
+        def compare(bodies: Bodies, limit_results: LimitResults) -> tuple[DriftComparison, int]:
             nonlocal inputs
             if not domain_inputs.has_supply_policy:
                 inputs = digest_node_inputs(
                     located_node.placement.domain,
                     located_node.subject,
                     bodies,
+                    limit_results,
                     lambda: analyzer.assignments(located_node.placement.domain).read_node(
                         located_node.subject
                     ),
@@ -60,11 +62,9 @@ class Summarizer:
                 return comparison, sys.maxsize
             drift = analyzer.compute_drift(located_node)
             comparison = summarize_drift(drift)
-            if drift.has_limits:
-                inputs = UNCACHEABLE
-            else:
-                self.comparisons.put(cache_key, comparison)
+            self.comparisons.put(cache_key, comparison)
             return comparison, drift.valid_until_ms
 
-        summary = summarize_node(state_view, analyzer, located_node, compare)
+        limits = self.domain_inputs.get_limits(located_node.placement.domain)
+        summary = summarize_node(state_view, analyzer, located_node, compare, limits)
         return summary, RowInputs(domain_inputs, inputs)

@@ -3,6 +3,8 @@
 Background work slows down while the loop is busy with RPCs and commits, so that it does not delay callers. Load is
 measured during pauses, as the thread's CPU time and the RPC arrival rate. The rate detects a client that sends many
 cheap requests in sequence.
+
+Work that has a backlog would never catch up with such a small share, and uses `BacklogSlicer` instead.
 """
 
 from __future__ import annotations
@@ -24,6 +26,10 @@ BUSY_LOAD = 0.6
 
 #: RPC rate above which the loop is considered busy, because a client is then always waiting even if CPU usage is low.
 BUSY_CALLS_PER_S = 20.0
+
+#: Minimum and maximum time for which work with a backlog runs without a pause.
+MIN_TURN_S = 0.004
+MAX_TURN_S = 0.05
 
 
 class RpcCounter:
@@ -56,3 +62,22 @@ class TimeSlicer:
         new_rpc_count = self._rpc_counter.count - start_rpc_count
         is_busy = cpu_s > BUSY_LOAD * elapsed_s or new_rpc_count > BUSY_CALLS_PER_S * elapsed_s
         self._time_fraction = BUSY_SHARE if is_busy else IDLE_SHARE
+
+
+class BacklogSlicer:
+    """Gives about half of the event loop's time to work that has a backlog.
+
+    Each turn lasts as long as the preceding pause really did. For example, if applying a large commit extends a pause
+    to 40 ms, the work then runs for 40 ms. With turns of a fixed length, large commits would starve it.
+    """
+
+    def __init__(self) -> None:
+        self._remaining_s = 0.0
+
+    async def pause(self, spent_s: float) -> None:
+        """Pauses after a slice that took `spent_s`, if that slice has used up the current turn."""
+        self._remaining_s -= spent_s
+        if self._remaining_s <= 0:
+            start_s = time.monotonic()
+            await asyncio.sleep(MIN_TURN_S)
+            self._remaining_s = min(time.monotonic() - start_s, MAX_TURN_S)

@@ -4,6 +4,8 @@ A write is *plain* if it simply sets the only value of its key in the current au
 conflict, and does not affect replication itself. All other writes take the slow path, where
 `federation.state.run_applier` checks them and `FederationState` merges them individually. Both paths produce the same
 state.
+
+A plain report does not load a cold node. The reports that a run replaces are read from the store in one batch.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ from collections.abc import Iterable, Iterator
 from typing import Protocol
 from zlib import crc32
 
-from federation.events.aspects import AUDIT, DECLARED
+from federation.events.aspects import ACTUAL_STATE, AUDIT, DECLARED
 from federation.events.causality import includes
 from federation.events.codec import Write
 from federation.events.identifiers import StreamId, as_key
@@ -27,7 +29,7 @@ from federation.state.digests import Section, StateDigests
 from federation.state.orphaned_writes import OrphanedWrites
 from federation.state.preempted_writes import PreemptedWrites
 from federation.state.requests import IdempotencyCache
-from federation.state.table import SubjectTable
+from federation.state.table import Aspects, SubjectTable
 
 #: Aspects that the replication core itself interprets, and that always take the slow path.
 CORE_ASPECTS = frozenset(aspect for aspect in DECLARED if aspect.options.HasField("core"))
@@ -70,8 +72,15 @@ def merge_fast_path(
     domain, origin, lane = stream
     sums = state.digests.sections[Section(domain, lane)].values
     term, last_applied = state.authority.get_term(domain), state.streams[stream].applied
-    get_aspects, changed_keys = state.table.mutable_aspects, applied_commit.keys
-    orphaned_writes = state.orphaned_writes
+    table, orphaned_writes = state.table, state.orphaned_writes
+    get_aspects, changed_keys = table.mutable_aspects, applied_commit.keys
+    cold_reports: dict[str, Write] = {}
+    if lane is ACTUAL_STATE.lane:
+        writes = list(writes)
+        cold_reports = table.peek_cold_reports(
+            domain, [write.subject for write in writes if write.aspect is ACTUAL_STATE]
+        )
+    aspects: Aspects
     values: Siblings
     for write in writes:
         (
@@ -99,7 +108,12 @@ def merge_fast_path(
             state.audits_seen += 1
             applied_commit.audits.append(item)
             continue
-        aspects = get_aspects(domain, subject)
+        is_cold = (
+            subject in cold_reports
+            and aspect is ACTUAL_STATE
+            and table.mark(domain, subject) is not None  # An earlier write may have loaded it.
+        )
+        aspects = {aspect: (cold_reports[subject],)} if is_cold else get_aspects(domain, subject)
         previous = aspects.get(aspect)
         if previous is None:
             values, is_reported, previous_checksum = (write,), False, 0
@@ -136,7 +150,11 @@ def merge_fast_path(
         if aspect.contested and is_deleted(aspects):
             yield write  # The deletion may have been concurrent.
             continue
-        aspects[aspect] = values
+        if is_cold:
+            table.replace_cold_report(domain, cold_reports[subject], write)
+            cold_reports[subject] = write
+        else:
+            aspects[aspect] = values
         # This is `StateDigests.replace_values` for a single value, without the function calls.
         sums[aspect] += crc32(raw, sequence) - previous_checksum
         if not is_reported:

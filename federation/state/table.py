@@ -3,6 +3,9 @@
 A *hot* subject has its aspects in memory. A *cold* subject has been evicted to a `ColdSubjects` store. Only its name
 and a *mark* stay in memory: a small integer summary that the caller of `evict` supplies. Reading a cold subject makes
 it hot again, except through `peek`. Without a store, all subjects are hot.
+
+Most writes in a large fleet are reports of cold nodes. A report (the node's actual state) can therefore be read and
+replaced on its own, while the node stays cold.
 """
 
 from __future__ import annotations
@@ -11,6 +14,8 @@ from collections.abc import Iterable, Iterator, MutableMapping, Sequence
 from typing import Protocol
 
 from federation.errors import CorruptStore
+from federation.events.aspects import ACTUAL_STATE
+from federation.events.codec import Write
 from federation.events.identifiers import Aspect, B, Key, as_key
 from federation.events.merge import Siblings
 
@@ -19,7 +24,7 @@ Aspects = dict[Aspect, Siblings]
 
 
 class ColdSubjects(Protocol):
-    """The store for subjects that are not in memory."""
+    """The store for subjects that are not in memory. By default, it has no separate access to reports."""
 
     def load(self, domain: str, subject: str) -> Aspects:
         """Returns the stored aspects of a cold subject, which the table then keeps in memory."""
@@ -27,8 +32,16 @@ class ColdSubjects(Protocol):
     def peek(self, domain: str, subjects: Sequence[str]) -> dict[str, Aspects]:
         """Returns the stored aspects of `subjects` without making them hot."""
 
+    def peek_reports(self, domain: str, subjects: Sequence[str]) -> dict[str, Write]:
+        """Returns the reports of cold subjects. The caller must read an omitted subject in full."""
+        return {}
 
-class _NoColdStore:
+    def replace_report(self, domain: str, previous: Write, report: Write) -> bool:
+        """Replaces a cold subject's report. Returns False, with no effect, if the subject's mark might change."""
+        return False
+
+
+class _NoColdStore(ColdSubjects):
     """The placeholder used when no store is attached, in which case no subject may be evicted."""
 
     def load(self, domain: str, subject: str) -> Aspects:
@@ -112,6 +125,12 @@ class SubjectTable:
             for subject, aspects in self._cold.peek(domain, batch).items()
         }
 
+    def peek_cold_reports(self, domain: str, subjects: Iterable[str]) -> dict[str, Write]:
+        """Returns the reports of the cold subjects among `subjects`, without decoding their other aspects."""
+        entries = self._by_domain.get(domain, {})
+        cold_subjects = [subject for subject in subjects if isinstance(entries.get(subject), int)]
+        return self._cold.peek_reports(domain, cold_subjects) if cold_subjects else {}
+
     def items(self) -> Iterator[tuple[Key, Siblings]]:
         """Yields every key with its concurrent values, without caching evicted subjects in memory."""
         for (domain, _), subjects in self.subjects.items():
@@ -134,6 +153,11 @@ class SubjectTable:
         aspects = subjects[subject] = {}
         self._index_subject(domain, subject)
         return aspects
+
+    def replace_cold_report(self, domain: str, previous: Write, report: Write) -> None:
+        """Replaces `previous`, the report of a cold subject. Loads the subject only if its mark might change."""
+        if not self._cold.replace_report(domain, previous, report):
+            self._load(domain, report.subject)[ACTUAL_STATE] = (report,)
 
     def put_cold(self, domain: str, subject: str, mark: int = 0) -> None:
         """Registers a subject whose aspects are in the store."""

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 
 from federation.errors import CorruptStore
 from federation.events.codec import UNKNOWN_ASPECTS, EventDecoder, Write
-from federation.events.identifiers import Aspect, Origin
+from federation.events.identifiers import Origin
 from federation.state.table import Aspects
 from souverix.internal.v1 import snapshot_pb2
 
@@ -57,24 +57,25 @@ def pack_aspects(aspects: Aspects) -> bytes:
     ).SerializeToString()
 
 
-def pack_aspects_split(aspects: Aspects, last: Aspect) -> tuple[bytes, bytes]:
-    """Packs a subject in two parts, whose concatenation `unpack_aspects` accepts.
-
-    The second part contains the values of `last`. The first part does not change when their writer replaces them.
-    """
-    others = [write for aspect, siblings in aspects.items() if aspect != last for write in siblings]
-    stored = pack_writes([*others, *aspects.get(last, ())])
-    suffix = snapshot_pb2.StoredWrites(writes=stored.writes[len(others) :]).SerializeToString()
-    del stored.writes[len(others) :]
-    return stored.SerializeToString(), suffix
-
-
 def unpack_aspects(data: bytes, decoder: EventDecoder) -> Aspects:
     """Unpacks the output of `pack_aspects`. Raises `CorruptStore` if an entry is invalid."""
     aspects: Aspects = {}
     for write in unpack_writes(snapshot_pb2.StoredWrites.FromString(data), decoder):
         aspects[write.aspect] = (*aspects.get(write.aspect, ()), write)
     return aspects
+
+
+def pack_write(write: Write) -> bytes:
+    """Packs a single write."""
+    return pack_writes((write,)).SerializeToString()
+
+
+def unpack_write(data: bytes, decoder: EventDecoder) -> Write:
+    """Unpacks the output of `pack_write`. Raises `CorruptStore` if it is invalid."""
+    writes = unpack_writes(snapshot_pb2.StoredWrites.FromString(data), decoder)
+    if len(writes) != 1:
+        raise CorruptStore(f"expected one stored event, found {len(writes)}")
+    return writes[0]
 
 
 def pack_history(writes: Sequence[Write]) -> bytes:

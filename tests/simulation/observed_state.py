@@ -70,17 +70,14 @@ class ObservedState(FederationState):
     def _merge_fast_path(
         self, stream: StreamId, writes: Iterable[Write], applied: AppliedCommit
     ) -> Iterator[Write]:
-        others: set[int] = set()
-
-        def checked() -> Iterator[Write]:
-            for write in writes:
-                yield write
-                if write.sequence not in others:
-                    self._check_effect(stream, write)
-
-        for write in super()._merge_fast_path(stream, checked(), applied):
-            others.add(write.sequence)
+        writes = list(writes)
+        unchecked = iter(writes)
+        for write in super()._merge_fast_path(stream, writes, applied):
+            while (merged := next(unchecked)) is not write:
+                self._check_effect(stream, merged)
             yield write
+        for merged in unchecked:
+            self._check_effect(stream, merged)
 
     def _merge(self, stream: StreamId, write: Write, applied: AppliedCommit) -> None:
         self._check_effect(stream, write)

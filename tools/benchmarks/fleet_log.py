@@ -22,7 +22,7 @@ from federation.events.clock import HybridClock
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Identity
 from federation.state.state import FederationState
-from federation.state.table import Aspects
+from federation.state.table import Aspects, ColdSubjects
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2
@@ -39,7 +39,7 @@ READ_BYTES = 4 * 1024 * 1024
 _OPERATOR = "user:operator"
 
 
-class _Forgotten:
+class _Forgotten(ColdSubjects):
     """Forgets what was committed, because each node is written only once."""
 
     def load(self, domain: str, subject: str) -> Aspects:

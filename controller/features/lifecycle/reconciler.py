@@ -91,8 +91,12 @@ class LifecycleReconciler(Reconciler[str]):
 
     def _needs_evaluation(self, domain: str, subject: str) -> bool:
         """Returns whether a node needs to be evaluated. Healthy, active nodes are skipped."""
+        if subject in self._timers:
+            return True
+        if (flags := self.state.table.mark(domain, subject)) is not None:
+            return bool(flags & MAY_TRANSITION)
         report = self.state.winner(Key(domain, subject, ACTUAL_STATE))
-        if report is None or subject in self._timers:
+        if report is None:
             return True
         lifecycle = LIFECYCLE.read(self.state, domain, subject)
         return lifecycle is None or not is_stable(lifecycle, report.unchecked_body())

@@ -59,6 +59,7 @@ from controller.fleet.twin.component_views import (
 from controller.fleet.twin.hops import is_behind_air_gap
 from controller.fleet.twin.node import LocatedNode
 from controller.fleet.twin.value_limits import (
+    DomainLimits,
     ValueLimits,
     collect_measured_values,
     format_limit,
@@ -205,6 +206,7 @@ class DriftAnalyzer:
         self.now_ms = now_ms
         self._state_view = state_view
         self._assignments: dict[str, Assignments] = {}
+        self._limits: dict[str, DomainLimits] = {}
         self._supply_policy = AdmissionPolicy(state_view, now_ms)
         self._compliance = ComplianceChecker()
         self._get_constraints = cache(partial(get_inherited_constraints, state_view))
@@ -216,6 +218,12 @@ class DriftAnalyzer:
         if domain not in self._assignments:
             self._assignments[domain] = Assignments(self._state_view, domain, self._supply_policy)
         return self._assignments[domain]
+
+    def get_limits(self, domain: str) -> DomainLimits:
+        """Returns the value limits that may apply to a domain's nodes."""
+        if domain not in self._limits:
+            self._limits[domain] = DomainLimits(self.assignments(domain).histories.values())
+        return self._limits[domain]
 
     def compute_drift(self, located_node: LocatedNode) -> NodeDrift:
         """Computes a node's drift."""

@@ -52,9 +52,9 @@ def remove_invalid_measurements(report: node_pb2.ActualState) -> None:
         remove(report)
 
 
-def hash_report(report: node_pb2.ActualState) -> int:
-    """Returns a signed 64-bit hash of a report."""
-    data = report.SerializeToString(deterministic=True)
+def hash_report(report: node_pb2.ActualState, salt: bytes = b"") -> int:
+    """Returns a signed 64-bit hash of a report and `salt`."""
+    data = salt + report.SerializeToString(deterministic=True)
     return int.from_bytes(hashlib.blake2b(data, digest_size=8).digest(), signed=True)
 
 

@@ -6,13 +6,16 @@ Drift is computed in `drift.py`.
 
 from __future__ import annotations
 
+import hashlib
 import math
 import re
 import sys
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
+from typing import NamedTuple
 
 from controller.fleet.desired.effective import PolicyAtRevision
+from controller.fleet.revisions.history import PolicyHistory
 from federation.errors import InvalidWrite
 from souverix.formatting import format_exact_duration
 from souverix.v1 import node_pb2, policy_pb2
@@ -33,6 +36,50 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*(\.[A-Za-z0-9_-]+)+")
 
 #: The limit fields for numbers, strings and dates, respectively.
 _KINDS = (("min", "max"), ("allowed",), ("min_time_left", "max_age"))
+
+
+class LimitResults(NamedTuple):
+    """The outcome of checking a report against `DomainLimits`.
+
+    Measured values affect a node's drift state, score and compliance only through these results, unless a waiver
+    names a value. For example, under the limit "at most 70", reports of 40 and 65 have equal results.
+    """
+
+    #: Identifies the limits, so that results for different limits are never equal.
+    limits_digest: bytes = b""
+    #: The `limit_deadline_ms` of each limit.
+    deadlines_ms: tuple[int, ...] = ()
+
+    @property
+    def depends_on_time(self) -> bool:
+        """Whether a measured date crosses its limit at some time."""
+        return any(NEVER_MS < deadline_ms < FOREVER_MS for deadline_ms in self.deadlines_ms)
+
+    def serialize(self) -> bytes:
+        """Serializes the results for hashing."""
+        return b"%b%a" % self
+
+
+class DomainLimits:
+    """All value limits of a domain's own and inherited policies, regardless of which nodes the policies select."""
+
+    def __init__(self, histories: Iterable[PolicyHistory]) -> None:
+        limits = {
+            limit.SerializeToString(deterministic=True): limit
+            for history in histories
+            if history.current is not None
+            for limit in history.get_effective_spec(history.current).value_limits
+        }
+        self._limits = [limits[key] for key in sorted(limits)]
+        self._digest = hashlib.blake2b(b"%a" % sorted(limits), digest_size=16).digest()
+
+    def check(self, report: node_pb2.ActualState) -> LimitResults:
+        """Checks a report's measured values against every limit."""
+        if not self._limits:
+            return LimitResults()
+        values = collect_measured_values(report)
+        deadlines_ms = [limit_deadline_ms(limit, values.get(limit.value)) for limit in self._limits]
+        return LimitResults(self._digest, tuple(deadlines_ms))
 
 
 def merge_value_limits(policies: Iterable[PolicyAtRevision]) -> ValueLimits:

@@ -86,15 +86,19 @@ class StoreConnections:
             raise ReplicaStopping
         return self._reader
 
-    def write_rows(self, statement: str, rows: Iterable[Sequence[object]]) -> None:
-        """Executes a multi-row statement in batches. "{rows}" in `statement` stands for the value placeholders."""
-        remaining_rows = iter(rows)
+    def write_rows(self, statement: str, rows: Iterable[Sequence[object]]) -> int:
+        """Executes a multi-row statement in batches, and returns the number of rows that it modified.
+
+        "{rows}" in `statement` stands for the value placeholders.
+        """
+        remaining_rows, modified_count = iter(rows), 0
         while chunk := list(islice(remaining_rows, ROWS_PER_STATEMENT)):
             row = f"({', '.join('?' * len(chunk[0]))})"
-            self.writer.execute(
+            modified_count += self.writer.execute(
                 statement.format(rows=", ".join([row] * len(chunk))),
                 list(chain.from_iterable(chunk)),
-            )
+            ).rowcount
+        return modified_count
 
     def lock(self) -> None:
         """Acquires the file lock. Raises `StoreInUse` if another process holds it, or `OSError` on an I/O error."""

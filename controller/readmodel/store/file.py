@@ -29,7 +29,7 @@ from controller.fleet.twin.history import Transitions, trim_transitions
 from controller.readmodel.store import checksums
 from controller.readmodel.store.checksums import name_seed, read_meta, subject_seed
 from controller.readmodel.store.compression import ColumnCodec, Compression
-from controller.readmodel.store.connections import StoreConnections
+from controller.readmodel.store.connections import ROWS_PER_STATEMENT, StoreConnections
 from controller.readmodel.store.ring_table import RingTable
 from federation.errors import CorruptStore
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE
@@ -39,13 +39,13 @@ from federation.state.table import Aspects
 from federation.storage.checkpoint import INDEX_PAGE_PREFIX, CheckpointDelta
 from federation.storage.stored_writes import (
     pack_aspects,
-    pack_aspects_split,
     pack_history,
+    pack_write,
     unpack_history,
 )
 
 #: Version of the schema, including the encoding of its blobs and flags.
-SCHEMA_VERSION = 9
+SCHEMA_VERSION = 10
 
 #: Subject kinds that can be evicted from memory, because there may be a million of them.
 EVICTABLE_KINDS = frozenset({"nodes"})
@@ -145,6 +145,18 @@ class StoreBatch(NamedTuple):
     summaries: SummaryProducer
     #: The number of subjects in the state. The file can have more only if a damaged index has caused a duplicate.
     subject_count: int
+    #: The new reports of stored subjects that are otherwise unchanged, by (domain, subject).
+    reports: Mapping[tuple[str, str], Write] = {}
+
+
+class StoredSubject(NamedTuple):
+    """A subject's verified and decompressed values."""
+
+    #: The output of `pack_aspects`, without `report`.
+    aspects: bytes
+    #: The output of `pack_write` for the actual state. Empty if there is none, or if the subject is pinned.
+    report: bytes
+    flags: int
 
 
 class IndexRow(NamedTuple):
@@ -193,7 +205,8 @@ def _encode_subject(domain: str, subject: str, aspects: Aspects) -> _EncodedSubj
         return _EncodedSubject(
             domain, subject, seed, is_pinned, 0, None, pack_aspects(aspects), b""
         )
-    link = aspects.get(LINK_STATE)
+    others = dict(aspects)
+    link, report = aspects.get(LINK_STATE), others.pop(ACTUAL_STATE, None)
     return _EncodedSubject(
         domain,
         subject,
@@ -201,7 +214,8 @@ def _encode_subject(domain: str, subject: str, aspects: Aspects) -> _EncodedSubj
         is_pinned,
         compute_flags(domain, aspects),
         link[0].raw if link else None,
-        *pack_aspects_split(aspects, ACTUAL_STATE),
+        pack_aspects(others),
+        pack_write(report[0]) if report else b"",
     )
 
 
@@ -306,15 +320,8 @@ class StoreFile:
 
     # Reading.
 
-    def load(self, domain: str, subject: str) -> tuple[bytes, int]:
-        """Returns a subject's serialized aspects and its flags. Raises `KeyError` if the subject is not stored."""
-        return self._load_rows(domain, [subject])[subject]
-
-    def load_all(self, domain: str, subjects: Sequence[str]) -> dict[str, bytes]:
-        """Returns the serialized aspects of the given subjects."""
-        return {subject: row[0] for subject, row in self._load_rows(domain, subjects).items()}
-
-    def _load_rows(self, domain: str, subjects: Sequence[str]) -> dict[str, tuple[bytes, int]]:
+    def load(self, domain: str, subjects: Sequence[str]) -> dict[str, StoredSubject]:
+        """Returns the given subjects, except for those that are not stored."""
         rows = self._connections.reader.execute(
             f"SELECT subject, mark, {_SEED}, {_ASPECTS}, data, checksum FROM subjects {self._reports.join}"  # noqa: S608 constants
             f" WHERE domain = ? AND subject IN ({', '.join('?' * len(subjects))})",
@@ -325,12 +332,29 @@ class StoreFile:
             seed = subject_seed(domain, subject)
             checksums.verify(subject, b"", seed, stored_seed)
             checksums.verify(subject, aspects, seed ^ bool(report), checksum)
-            data = self._codec.reader.unpack(aspects)
-            if report:
-                checksums.verify(subject, report, seed, report_checksum)
-                data += self._reports.codec.reader.unpack(report)
-            loaded[subject] = data, flags
+            loaded[subject] = StoredSubject(
+                self._codec.reader.unpack(aspects),
+                self._unpack_report(subject, report, seed, report_checksum) if report else b"",
+                flags,
+            )
         return loaded
+
+    def load_reports(self, domain: str, subjects: Sequence[str]) -> Iterator[tuple[str, bytes]]:
+        """Yields (subject, `StoredSubject.report`) for the given subjects that have a report."""
+        for start in range(0, len(subjects), ROWS_PER_STATEMENT):
+            batch = subjects[start : start + ROWS_PER_STATEMENT]
+            rows = self._connections.reader.execute(
+                f"SELECT subject, data, checksum FROM subjects {self._reports.join}"  # noqa: S608 constants
+                f" WHERE domain = ? AND subject IN ({', '.join('?' * len(batch))})",
+                (self._domains.get(domain, -1), *batch),
+            ).fetchall()
+            for subject, report, checksum in rows:
+                if report:
+                    seed = subject_seed(domain, subject)
+                    yield subject, self._unpack_report(subject, report, seed, checksum)
+
+    def _unpack_report(self, subject: str, report: bytes, seed: int, checksum: int) -> bytes:
+        return self._reports.codec.reader.unpack(checksums.verify(subject, report, seed, checksum))
 
     def history(self, domain: str, subject: str) -> bytes | None:
         """Returns a subject's serialized transitions, which may be empty, or None if the subject is not stored."""
@@ -454,6 +478,7 @@ class StoreFile:
         self._begin()
         try:
             self._put_subjects(subjects)
+            self._put_reports(batch.reports)
             subject_count = self._count_subjects()
             if not self._subject_count <= subject_count <= batch.subject_count:
                 raise CorruptStore("table subjects has missing or duplicate rows")
@@ -511,6 +536,16 @@ class StoreFile:
         self._reports.drop(key for key, row in rows.items() if not row.report)
         self._reports.put([(*key, row.seed, row.report) for key, row in rows.items() if row.report])
         self._summaries.drop(rows)
+
+    def _put_reports(self, reports: Mapping[tuple[str, str], Write]) -> None:
+        """Replaces the reports of stored subjects, without rewriting their rows."""
+        values = [
+            (self._domains[domain], subject, subject_seed(domain, subject), pack_write(report))
+            for (domain, subject), report in reports.items()
+        ]
+        if self._reports.put(values) != len(values):
+            raise CorruptStore("table subjects has missing rows")
+        self._summaries.drop(value[:2] for value in values)
 
     def _merge_history(
         self, domain: str, subject: str, new_writes: Sequence[Write]

@@ -75,10 +75,13 @@ class RingTable:
         self._name = name
         self._connections = connections
 
-    def put(self, values: Sequence[tuple[int, str, int, bytes]]) -> None:
-        """Stores (domain row ID, subject, checksum seed, value) tuples. Unknown and pinned subjects are ignored."""
+    def put(self, values: Sequence[tuple[int, str, int, bytes]]) -> int:
+        """Stores (domain row ID, subject, checksum seed, value) tuples, and returns how many were stored.
+
+        Unknown and pinned subjects are ignored.
+        """
         if not values:
-            return
+            return 0
         self.codec.train(self._connections.writer, (data for _, _, _, data in values))
         [(first_id, last_id, value_count)] = self._execute(_MEASURE)
         excess = last_id - first_id + len(values) - ENTRIES_PER_VALUE * value_count
@@ -93,8 +96,9 @@ class RingTable:
             (domain, subject, crc32(packed := pack(data), seed), packed)
             for domain, subject, seed, data in values
         )
-        self._connections.write_rows(_APPEND.format(name=self._name), rows)
+        stored_count = self._connections.write_rows(_APPEND.format(name=self._name), rows)
         self._execute(_UPDATE_POINTERS, last_id)
+        return stored_count
 
     def drop(self, subjects: Iterable[tuple[int, str]]) -> None:
         """Removes the values of the given (domain row ID, subject) pairs."""

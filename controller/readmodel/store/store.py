@@ -4,6 +4,9 @@ The event log is the source of truth. A store file that fails its checksums or d
 
 Between two commits, the event loop collects a batch by copying references. A worker thread then writes the batch. A
 subject is only evicted once it is fully persisted, and never while a commit is being applied.
+
+An evicted node's report can be replaced without loading the node. Until the new report is written, it overrides the
+stored report in every read.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ from typing import Protocol, TypeVar
 
 from controller.errors.exceptions import ReplicaStopping
 from controller.eventlog.errors import HashUnknown
+from controller.fleet.node_flags import may_change_flags
 from controller.fleet.twin.history import Histories
 from controller.readmodel.store.checksums import CORRUPTION_ERRORS
 from controller.readmodel.store.connections import StoreFileCorrupt
@@ -30,9 +34,11 @@ from controller.readmodel.store.file import (
     LogPosition,
     Provenance,
     StoreBatch,
+    StoredSubject,
     StoreFile,
 )
 from federation.errors import CorruptStore
+from federation.events.aspects import ACTUAL_STATE
 from federation.events.codec import ASPECTS, Write
 from federation.events.identifiers import Aspect
 from federation.rules.packed_columns import Columns
@@ -41,7 +47,7 @@ from federation.state.state import FederationState
 from federation.state.table import Aspects
 from federation.storage.checkpoint import CheckpointRecorder
 from federation.storage.checkpoint_restore import restore
-from federation.storage.stored_writes import unpack_aspects, unpack_history
+from federation.storage.stored_writes import unpack_aspects, unpack_history, unpack_write
 from souverix.tasks import spawn
 
 _log = logging.getLogger(__name__)
@@ -134,6 +140,8 @@ class Store:
         self._is_disk_failing = False
         self._changed_subjects: dict[SubjectKey, None] = {}
         self._in_flight_subjects: frozenset[SubjectKey] = frozenset()
+        #: The reports of evicted subjects that the file does not have yet.
+        self._unsaved_reports: dict[SubjectKey, Write] = {}
         #: Cached subjects that match the file, with their flags, least recently used first.
         self._clean_subjects: OrderedDict[SubjectKey, int] = OrderedDict()
         self._eviction_scheduled = False
@@ -276,6 +284,9 @@ class Store:
     def load(self, domain: str, subject: str) -> Aspects:
         """Loads an evicted subject back into memory. Raises `StoreFileCorrupt` if it cannot be read."""
         aspects, flags = self._read(domain, subject)
+        if self._unsaved_reports.pop((domain, subject), None):
+            # From now on, the report is saved with the whole subject.
+            self._changed_subjects[domain, subject] = None
         self._clean_subjects[domain, subject] = flags
         if len(self._clean_subjects) > self._max_hot and not self._eviction_scheduled:
             self._eviction_scheduled = True
@@ -285,10 +296,32 @@ class Store:
     def peek(self, domain: str, subjects: Sequence[str]) -> dict[str, Aspects]:
         """Reads evicted subjects without caching them. Raises `StoreFileCorrupt` if they cannot be read."""
         try:
-            packed = self._file.load_all(domain, subjects)
-            return {name: unpack_aspects(packed[name], self._state.decoder) for name in subjects}
+            stored = self._file.load(domain, subjects)
+            return {subject: self._unpack(domain, subject, stored[subject]) for subject in subjects}
         except CORRUPTION_ERRORS as error:
             raise self._mark_corrupt(error) from error
+
+    def peek_reports(self, domain: str, subjects: Sequence[str]) -> dict[str, Write]:
+        """Reads only the reports of evicted subjects. Raises `StoreFileCorrupt` if they cannot be read."""
+        reports = {
+            subject: report
+            for subject in subjects
+            if (report := self._unsaved_reports.get((domain, subject)))
+        }
+        saved_subjects = [subject for subject in subjects if subject not in reports]
+        try:
+            for subject, packed in self._file.load_reports(domain, saved_subjects):
+                reports[subject] = unpack_write(packed, self._state.decoder)
+        except CORRUPTION_ERRORS as error:
+            raise self._mark_corrupt(error) from error
+        return reports
+
+    def replace_report(self, domain: str, previous: Write, report: Write) -> bool:
+        """See `ColdSubjects.replace_report`."""
+        if may_change_flags(previous, report):
+            return False
+        self._unsaved_reports[domain, report.subject] = report
+        return True
 
     def transitions(self, domain: str, subject: str) -> list[Write]:
         """Returns a subject's stored transitions, in order. Raises `StoreFileCorrupt` if they cannot be read."""
@@ -307,10 +340,18 @@ class Store:
 
     def _read(self, domain: str, subject: str) -> tuple[Aspects, int]:
         try:
-            packed, flags = self._file.load(domain, subject)
-            return unpack_aspects(packed, self._state.decoder), flags
+            stored = self._file.load(domain, [subject])[subject]
+            return self._unpack(domain, subject, stored), stored.flags
         except CORRUPTION_ERRORS as error:
             raise self._mark_corrupt(error) from error
+
+    def _unpack(self, domain: str, subject: str, stored: StoredSubject) -> Aspects:
+        aspects = unpack_aspects(stored.aspects, self._state.decoder)
+        if report := self._unsaved_reports.get((domain, subject)):
+            aspects[ACTUAL_STATE] = (report,)
+        elif stored.report:
+            aspects[ACTUAL_STATE] = (unpack_write(stored.report, self._state.decoder),)
+        return aspects
 
     def _read_index_page(self, name: str) -> Columns:
         try:
@@ -402,6 +443,7 @@ class Store:
             parts,
             summaries,
             self._count_subjects(),
+            dict(self._unsaved_reports),
         )
 
     def _count_subjects(self) -> int:
@@ -429,6 +471,9 @@ class Store:
         self._is_disk_failing = False
         self._written_offset = batch.position.next_offset
         self._in_flight_subjects = frozenset()
+        for subject_key, report in batch.reports.items():
+            if self._unsaved_reports.get(subject_key) is report:
+                del self._unsaved_reports[subject_key]
         self._histories.mark_saved()
         self._recorder.evict_index_pages(self._load_index_page)
         for subject_key, flags in flags_by_subject.items():

@@ -15,6 +15,7 @@ from federation.events.aspects import (
     AUTHORITY,
     DESIRED_STATE,
     EXISTENCE,
+    INVENTORY,
     LIFECYCLE,
     POLICY,
 )
@@ -28,7 +29,7 @@ from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import audit_pb2, authority_pb2, lifecycle_pb2, node_pb2, policy_pb2
 from tests.components import app, running_app
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
-from tests.federation_store import contents
+from tests.federation_store import MemoryStore, contents
 
 ZONE = "zone"
 
@@ -38,6 +39,7 @@ BODIES: dict[Aspect, Sequence[Any]] = {
     EXISTENCE: [facts_pb2.Existence(exists=exists) for exists in (True, False)],
     DESIRED_STATE: [node_pb2.DesiredState(components=app(v)) for v in "ab"],
     ACTUAL_STATE: [node_pb2.ActualState(components=running_app(v)) for v in "ab"],
+    INVENTORY: [INVENTORY.message(hostname=v) for v in "ab"],
     LIFECYCLE: [lifecycle_pb2.LifecycleState(reason=v) for v in "ab"],
     AUDIT: [audit_pb2.AuditRecord(action=v) for v in "ab"],
 }
@@ -60,7 +62,7 @@ def rarely(usual: Any, other: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
 DRAFTS = st.builds(
     Drafted,
     st.sampled_from(["nodes/n1", "nodes/n2"]),
-    st.sampled_from(sorted(BODIES)),
+    st.sampled_from([*sorted(BODIES), ACTUAL_STATE]),
     st.integers(0, 1),
     st.sampled_from(["", "r1", "r2", "r3"]),
     rarely(False, st.just(True)),
@@ -128,10 +130,16 @@ def check_both_paths_agree(controller: MemoryController) -> None:
     arguments = (controller.name, Ed25519Verifier(), controller.root_signer.public_key)
     at_once, one_by_one = FederationState(*arguments), StateWithoutPlainWrites(*arguments)
     one_by_one.decoder = DecoderOfSingleEvents()
+    evicting, store = FederationState(*arguments), MemoryStore()
+    store.follow(evicting)
     for commit in controller.commits:
         changed = at_once.apply(commit.offset, commit)
         assert changes(changed) == changes(one_by_one.apply(commit.offset, commit))
         assert contents(at_once) == contents(one_by_one)
+        assert changes(changed) == changes(evicting.apply(commit.offset, commit))
+        assert contents(at_once) == contents(evicting)
+        store.record_commit(changed)
+        store.store(cools=lambda: True)
 
 
 def late_observer(root: MemoryController) -> MemoryController:

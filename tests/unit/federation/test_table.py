@@ -9,7 +9,7 @@ from federation.events.aspects import LIFECYCLE, NODE_SPEC, POLICY
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key, Origin
 from federation.state.scan import StateScan
-from federation.state.table import Aspects, SubjectTable
+from federation.state.table import Aspects, ColdSubjects, SubjectTable
 from tests.federation_fixture import MemoryController, root_controller
 
 ZONE = "edge-a1"
@@ -22,7 +22,7 @@ def write(number: int, aspect: Aspect = NODE_SPEC) -> Write:
     return Write(origin, number, number, NODE, aspect, (), (1,), "", "user:a", False, (), b"")
 
 
-class Shelf:
+class Shelf(ColdSubjects):
     """A store in memory that counts its reads."""
 
     def __init__(self) -> None:

@@ -9,14 +9,14 @@ from controller.fleet.node_flags import HAS_BLOBS, IS_HOME, may_have_flags
 from controller.fleet.twin.domain import nodes_in
 from federation.events.aspects import EXISTENCE, PLACEMENT
 from federation.state.state import FederationState
-from federation.state.table import Aspects
+from federation.state.table import Aspects, ColdSubjects
 from federation.storage.stored_writes import pack_aspects, unpack_aspects
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2
 from tests.federation_fixture import ROOT, root_controller
 
 
-class Shelf:
+class Shelf(ColdSubjects):
     """A store in memory that counts its reads."""
 
     def __init__(self, state: FederationState) -> None:

@@ -11,6 +11,9 @@ from controller.scheduling.time_slices import (
     BUSY_SHARE,
     IDLE_SHARE,
     MAX_PAUSE_S,
+    MAX_TURN_S,
+    MIN_TURN_S,
+    BacklogSlicer,
     RpcCounter,
     TimeSlicer,
 )
@@ -34,6 +37,9 @@ class Loop:
         self._now_s += pause_s
         self._cpu_s += self.load * pause_s
         self.on_sleep(pause_s)
+
+    def block(self, duration_s: float) -> None:
+        self._now_s += duration_s
 
     def now(self) -> float:
         return self._now_s
@@ -91,3 +97,16 @@ async def test_work_yields_to_a_series_of_short_calls(
     await pace.pause(0.004)
     await pace.pause(0.004)
     assert loop.pauses == pytest.approx([IDLE_PAUSE_S, IDLE_PAUSE_S, BUSY_PAUSE_S, IDLE_PAUSE_S])
+
+
+@pytest.mark.parametrize(
+    ("blocked_s", "turn_s"), [(0, MIN_TURN_S), (0.03, MIN_TURN_S + 0.03), (2, MAX_TURN_S)]
+)
+async def test_backlog_gets_as_much_time_as_other_work_took(
+    loop: Loop, blocked_s: float, turn_s: float
+) -> None:
+    loop.on_sleep = lambda _: loop.block(blocked_s)
+    slicer = BacklogSlicer()
+    for _ in range(10_000):
+        await slicer.pause(0.0001)
+    assert 1 / len(loop.pauses) == pytest.approx(turn_s, rel=0.06)

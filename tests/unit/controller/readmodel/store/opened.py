@@ -6,6 +6,7 @@ from pathlib import Path
 
 from controller.eventlog.port import EMPTY_HASH, hash_after
 from controller.fleet.twin.history import Histories
+from controller.readmodel.changes import Changes
 from controller.readmodel.store.store import Store
 from federation.events.aspects import EXISTENCE, NODE_SPEC, PLACEMENT
 from federation.events.identifiers import Aspect
@@ -57,6 +58,7 @@ class Opened:
         self.state = FederationState(root.name, Ed25519Verifier(), root.root_signer.public_key)
         self.histories = Histories(self.state)
         self.store = Store(path, self.state, self.histories, max_hot_subjects=max_hot_subjects)
+        self.changes = Changes()
         self.log = log
 
     async def open(self, nonce: bytes = NONCE) -> int:
@@ -72,6 +74,7 @@ class Opened:
             applied = self.state.apply(commit.offset, again)
             self.histories.record_commit(applied)
             self.store.record_commit(applied, self.log.hashes[commit.offset + 1])
+            self.changes.publish(applied)
 
     def cold(self) -> int:
         table = self.state.table

@@ -83,11 +83,10 @@ def test_file_returns_the_latest_values(
 
             assert {node: data for _, _, node, data in file.summaries(0, 10)} == expected
             for node, version in latest.items():
-                data, _ = file.load(ROOT, node)
-                assert file.load_all(ROOT, [node]) == {node: data}
-                assert events(unpack_aspects(data, EventDecoder())) == events(
-                    node_versions()[version]
-                )
+                aspects, report, _ = file.load(ROOT, [node])[node]
+                assert dict(file.load_reports(ROOT, [node])).get(node, b"") == report
+                parts = [events(unpack_aspects(part, EventDecoder())) for part in (aspects, report)]
+                assert parts[0] | parts[1] == events(node_versions()[version])
 
 
 def test_scattered_reports_share_pages(path: Path) -> None:
