@@ -618,6 +618,9 @@ class BlockingCall:
     def initial_metadata(self) -> Any:
         return self._run(self._call.initial_metadata())
 
+    def trailing_metadata(self) -> Any:
+        return self._run(self._call.trailing_metadata())
+
     def cancel(self) -> None:
         # The garbage collector may cancel an abandoned stream after its test has ended.
         if not self._loop.is_closed():

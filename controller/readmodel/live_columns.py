@@ -73,6 +73,7 @@ from federation.events.identifiers import Aspect, Key
 from federation.state.applied import AppliedCommit
 from federation.state.scan import StateScan
 from federation.state.state import FederationState
+from souverix.index_lag import record_index_lag
 from souverix.v1 import artifact_pb2
 
 _log = logging.getLogger(__name__)
@@ -373,7 +374,10 @@ class LiveColumns:
         )
 
     async def catch_up(self) -> ViewFreshness:
-        """Refreshes pending nodes for up to `MAX_WAIT_S`, and returns the resulting freshness."""
+        """Refreshes pending nodes for up to `MAX_WAIT_S`, and returns the resulting freshness.
+
+        Call this before answering an RPC from the columns. The response then reports any nodes that remain pending.
+        """
         self.start()
         self.columns.mark_expired(self._now_ms())
         deadline_s = time.monotonic() + MAX_WAIT_S
@@ -381,7 +385,9 @@ class LiveColumns:
         # The sleep only yields to other tasks; there is no event to wait for.
         while self.refresh_slice(limit) and time.monotonic() < deadline_s:  # noqa: ASYNC110
             await asyncio.sleep(0)
-        return self.freshness()
+        freshness = self.freshness()
+        record_index_lag(freshness.pending)
+        return freshness
 
     def freshness(self) -> ViewFreshness:
         """Returns the current log offset and the number of pending nodes."""

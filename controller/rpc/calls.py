@@ -34,7 +34,7 @@ from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment.tokens import redact_tokens
 from controller.pki.restore_proof import is_restore_proof
 from controller.replica.replica import Replica
-from controller.rpc.current_reads import ReadFreshnessChecker
+from controller.rpc.current_reads import ReadFreshnessChecker, report_index_lag
 from controller.rpc.request_fields import check_times, names_to_ids, reject_unknown_fields
 from controller.scheduling.time_slices import RPC_COUNTER
 from controller.scheduling.token_bucket import TokenBucket
@@ -433,9 +433,11 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
                             method, request, context, permission.can_read
                         )
                     if not isinstance(request, AsyncIterator):
-                        return await handler(request, context)
+                        with report_index_lag(context):
+                            return await handler(request, context)
                     async with self._track(identity):
-                        return await handler(_validate_stream(request), context)
+                        with report_index_lag(context):
+                            return await handler(_validate_stream(request), context)
                 except Exception as error:  # noqa: BLE001 every failure must reach the caller as a status
                     await self._abort_with_error(method, request, context, error)
 

@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import re
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from datetime import UTC, datetime
 from enum import StrEnum
 from typing import Any, Final
@@ -34,6 +34,7 @@ from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
 from controller.rpc.scopes import is_historical_request
 from federation.state.state import FederationState
+from souverix.index_lag import PENDING_NODES_METADATA, track_index_lag
 from souverix.v1 import domain_pb2, job_pb2, rollout_pb2
 
 #: Request metadata key that requires an up-to-date read. The only valid value is "current".
@@ -288,6 +289,15 @@ class ReadFreshnessChecker:
             "to another replica, or allow stale reads",
             {"as_of_time": as_of},
         )
+
+
+@contextlib.contextmanager
+def report_index_lag(context: Any) -> Iterator[None]:
+    """Sets an RPC's trailing metadata if the block has read from a node index that was behind."""
+    with track_index_lag() as lag:
+        yield
+    if lag.pending_node_count:
+        context.set_trailing_metadata(((PENDING_NODES_METADATA, str(lag.pending_node_count)),))
 
 
 def _build_stale_read_error(reason: str, domains: list[str], message: str) -> ServiceError:

@@ -174,6 +174,12 @@ NODE_DRIFT = Metric(
     "Number of nodes by drift state; a node that is only last known to be in spec counts as unknown",
     ("souverix.domain", "souverix.drift.state"),
 )
+NODES_PENDING = Metric(
+    "souverix.node.pending",
+    "gauge",
+    "{node}",
+    "Number of nodes whose latest changes are not yet included in lists, counts and other metrics",
+)
 VULNERABILITIES = Metric(
     "souverix.vulnerabilities",
     "gauge",

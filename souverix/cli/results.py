@@ -16,9 +16,8 @@ from souverix.cli.output.output import Cell, escape_unprintable, styled
 from souverix.cli.output.table import EMPTY_CELL
 from souverix.cli.output.times import format_age, format_time
 from souverix.cli.session import Session
-from souverix.formatting import enum_field_name, format_count
+from souverix.formatting import enum_field_name
 from souverix.v1.node_pb2 import Node
-from souverix.v1.reads_pb2 import ReadModelFreshness
 from souverix.v1.receipt_pb2 import WriteReceipt
 
 #: Maps each column heading to a field path, such as "spec.version", or to a function that formats a message.
@@ -276,7 +275,7 @@ def warn_about_writes(session: Session, receipts: Iterable[WriteReceipt]) -> Non
 
 
 def print_data_age(session: Session, reply: Any) -> None:
-    """Prints the age of the data in a reply, and the number of nodes whose latest changes are not yet included."""
+    """Prints the age of the data in a reply."""
     if not session.output.is_table:
         return
     if reply.HasField("as_of_time"):
@@ -284,10 +283,4 @@ def print_data_age(session: Session, reply: Any) -> None:
     else:
         session.output.note(
             "the age of this data is unknown because at least one domain has never synced"
-        )
-    pending_count = getattr(reply, "read_model", ReadModelFreshness()).pending_node_count
-    if pending_count:
-        session.output.note(
-            f"recent changes to {format_count(pending_count, 'node')} are not included yet, so results may be "
-            "incomplete or stale; use `current` to wait for them"
         )

@@ -29,6 +29,8 @@ from souverix.dial.attempts import maybe_await
 from souverix.dial.dialer import Connection, Unreachable, run_blocking
 from souverix.dial.limits import chunk_bytes, estimate_transfer_s
 from souverix.dial.routes import Route
+from souverix.formatting import format_count
+from souverix.index_lag import PENDING_NODES_METADATA, record_index_lag
 from souverix.tasks import MAX_RESTART_DELAY_S, restart_on_failure, spawn
 from souverix.v1 import command_pb2
 
@@ -113,6 +115,7 @@ class AsyncClient:
         self.context = Context.load() if context is None else context
         self._connections = Connections(self.context, self._is_blocking)
         self._stale_addresses: set[str] = set()
+        self._lagging_addresses: set[str] = set()
         self._note: Callable[[str], None] = note or _LOG.info
         self._warn: Callable[[str], None] = note or _LOG.warning
         self._must_start_renewal = bool(self.context.tls) and self.context.auto_renew
@@ -413,7 +416,11 @@ class AsyncClient:
                 if is_first:
                     is_first = False
                     self._warn_if_stale(address, await maybe_await(call.initial_metadata()))
+                    if hasattr(reply, "read_model"):
+                        self._warn_if_behind(address, reply.read_model.pending_node_count)
                 yield reply
+            trailers = dict(await maybe_await(call.trailing_metadata()) or ())
+            self._warn_if_behind(address, int(trailers.get(PENDING_NODES_METADATA, 0)))
         except grpc.RpcError as error:
             raise ApiError.of(error, method, address) from error
         finally:
@@ -472,6 +479,16 @@ class AsyncClient:
                 cause += f" (affects {domains})"
             age = "a domain has never synced" if as_of.startswith("1970-") else f"as of {as_of}"
             self._note(f"may be stale ({age}): {cause}")
+
+    def _warn_if_behind(self, address: str, pending_node_count: int) -> None:
+        """Tells the user if a reply lacks the latest changes to some nodes, at most once per address."""
+        record_index_lag(pending_node_count)
+        if pending_node_count and address not in self._lagging_addresses:
+            self._lagging_addresses.add(address)
+            self._note(
+                f"recent changes to {format_count(pending_node_count, 'node')} are not included yet, so results may be "
+                "incomplete or stale; use `current` to wait for them"
+            )
 
 
 class BlockingCalls(AsyncClient):

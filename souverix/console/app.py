@@ -58,7 +58,7 @@ from souverix.console.pages import (
 )
 from souverix.console.pages.graph.page import show_graph
 from souverix.console.point_in_time import apply_point_in_time, live_view_url
-from souverix.console.view import PageLoader, PageView
+from souverix.console.view import PageLoader, PageView, with_index_lag
 from souverix.formatting import (
     format_count,
     format_size,
@@ -214,7 +214,10 @@ class Renderer:
     def render(self, view: PageView) -> str:
         """Renders a view's template, without the surrounding page layout."""
         template = self._templates.get_template(f"{view.template}.html")
-        return template.render(title=view.title, **view.values)
+        content = template.render(title=view.title, **view.values)
+        if view.pending_node_count:
+            return self._templates.get_template("index-lag.html").render(view=view) + content
+        return content
 
     def render_page(
         self,
@@ -293,7 +296,7 @@ class Console:
         returned unchanged.
         """
         try:
-            result = await pending_result
+            result = await with_index_lag(pending_result)
         except ClientError as error:
             page = _Page(*_error_page(error))
         else:
@@ -325,7 +328,9 @@ class Console:
                     return PageView("history-unsupported", "Point-in-time view not supported", {})
                 try:
                     async with self._load_limit:
-                        return await load(self.client, route_scope["path_params"], query)
+                        return await with_index_lag(
+                            load(self.client, route_scope["path_params"], query)
+                        )
                 except (ValueError, OverflowError) as error:
                     raise BadInput(str(error)) from error
                 except ApiError as rpc_error:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar, cast
 
 from souverix.client import ApiError, AsyncClient, StatusCode
+from souverix.index_lag import track_index_lag
 
 T = TypeVar("T")
 
@@ -24,6 +25,17 @@ class PageView(NamedTuple):
     domain: str = ""
     #: Whether the page polls for updates while it is open.
     is_live: bool = True
+    #: The number of nodes whose latest changes the page may lack.
+    pending_node_count: int = 0
+
+
+async def with_index_lag(loading: Awaitable[T]) -> T:
+    """Awaits a page loader or request handler. If it returns a view, sets the view's `pending_node_count`."""
+    with track_index_lag() as lag:
+        result = await loading
+    if isinstance(result, PageView):
+        return cast("T", result._replace(pending_node_count=lag.pending_node_count))
+    return result
 
 
 async def ignore_invalid_argument(rpc: Awaitable[T]) -> T | None:

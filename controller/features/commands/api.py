@@ -185,6 +185,10 @@ class CommandService(ServicePart):
             node_ids = find_matching_nodes(
                 await self._take_snapshot(domains), domains, targets.filter
             )
+            if not node_ids and self._replica.nodes.freshness().pending:
+                raise NotFound(
+                    "no nodes match the filter yet, but this controller is still processing changes to nodes"
+                )
             if not node_ids:
                 raise NotFound("no nodes match the filter")
             targets = command_pb2.Targets(nodes=node_ids)

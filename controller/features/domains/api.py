@@ -26,7 +26,6 @@ from controller.features.domains.lag_history import Lag
 from controller.features.domains.lag_recorder import LagRecorder
 from controller.features.domains.node_counts import NodeCountRecorder, NodeCounts
 from controller.features.domains.summaries import DomainSummaryBuilder
-from controller.features.nodes.reads import fill_read_model_lag
 from controller.fleet.desired.effective import get_policies_on_path
 from controller.fleet.provenance import describe_manual_deletion
 from controller.fleet.state_view import StateView, committed_state, get_authority_table, timestamp
@@ -78,6 +77,7 @@ from federation.writes.transfers import (
     require_transferable,
     unknown_target_error,
 )
+from souverix.index_lag import record_index_lag, track_index_lag
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import authority_pb2, connectivity_pb2, domain_pb2
 
@@ -275,7 +275,10 @@ class DomainMethods(ServicePart):
             for domain in find_domains_in_scope(state, request)
             if is_known_domain(state, domain) or domain in state.authority.retired
         ]
-        reader = await self._create_reader(request, known_domains, caller)
+        next_offset = state.next_offset
+        with track_index_lag() as lag:
+            reader = await self._create_reader(request, known_domains, caller)
+        record_index_lag(lag.pending_node_count)
         read_domain = reader.read_retired if request.retired else reader.read
 
         def get_if_matching(sort_key: str) -> domain_pb2.Domain | None:
@@ -297,7 +300,8 @@ class DomainMethods(ServicePart):
         as_of = reader.freshness.find_oldest_as_of_time(set(known_domains).union(*member_domains))
         reply = await paginate_in_slices(request, sort_keys, get_if_matching, as_of_time=as_of)
         if reader.summaries is not None and not request.HasField("as_of_time"):
-            fill_read_model_lag(reply.read_model, self._replica.nodes.freshness())
+            reply.read_model.next_offset = next_offset
+            reply.read_model.pending_node_count = lag.pending_node_count
         return reply
 
     async def watch_domains(

@@ -92,6 +92,7 @@ class GaugeCollector:
         yield catalogue.LOG_AGE, self._replica.freshness.age_s
         yield catalogue.STREAMS, len(state.streams)
         yield catalogue.NODE_LINKS, len(self._node_links)
+        yield catalogue.NODES_PENDING, self._replica.nodes.freshness().pending
         yield (
             catalogue.CONFLICTS_OPEN,
             sum(key.domain not in retired_domains for key in state.conflicts.open_keys),

@@ -181,7 +181,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
             for root in self._replica.authorizer.find_subtrees(Role.VIEWER, caller, policy.domain)
             for domain in self._state.authority.list_subtree(root)
         ]
-        await self._replica.nodes.catch_up()
+        pending_count = (await self._replica.nodes.catch_up()).pending
         freshness = get_current_freshness(self._replica)
         snapshot = take_node_snapshot(self._replica, freshness, subtree)
         has_policy = compile_filter(f'policy = "{policy.id}"')(snapshot, ALL_ROWS)
@@ -202,6 +202,8 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
             offline_count := count("last_known_time:* AND mode != EDGE_CACHED")
         ):
             stale_reasons = [f"{offline_count} of {reply.node_count} nodes have no current report"]
+        if pending_count:
+            stale_reasons.append("this controller is still processing changes to nodes")
         reply.advice, reasons = _advise(reply, stale_reasons, count("health = OK"))
         if scheduled_count := count("last_known_time:* AND mode = EDGE_CACHED"):
             reasons.append(

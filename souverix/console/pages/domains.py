@@ -75,10 +75,7 @@ async def show_domain(
         "attention": attention,
         "rollouts": rollouts,
         "may_add": not add_node_denial,
-        # A busy fleet always has a few unprocessed node updates. Warn only if more than 1 % of the nodes are affected,
-        # for example after a restart.
-        "is_counting": 100 * reply.read_model.pending_node_count
-        > domain.summary.subtree_node_count,
+        "is_counting": reply.read_model.pending_node_count > 0,
         "lag": lag,
         "windows": WINDOWS,
     }
