@@ -309,6 +309,9 @@ class AgentsSection:
     #: Burst allowance per node, in MiB. A node that reconnects may also use the budget that accrued while it was
     #: offline.
     budget_burst_mib: Annotated[float, at_least(0.01)] = 8.0
+    #: Interval at which a node's changed gauges, such as its battery charge, are sent upstream. State changes and
+    #: crossed limits are always sent immediately. A shorter interval increases the load on every upstream controller.
+    gauge_interval_s: Annotated[float, at_least(1)] = 3600.0
 
 
 @dataclass(frozen=True, slots=True)

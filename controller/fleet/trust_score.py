@@ -17,6 +17,7 @@ from controller.fleet.attestation.record import get_recorded_integrity
 from controller.fleet.attestation.states import Integrity
 from controller.fleet.enrollment.hardware import expects_tpms, get_current_tpm_evidence
 from controller.fleet.enrollment.trust_chain import get_latest_bound_quote
+from controller.fleet.gauges.reports import find_latest_report
 from controller.fleet.lifecycle.stages import ISOLATED, get_lifecycle_stage
 from controller.fleet.revocation.nodes import (
     get_node_certificate_issuer,
@@ -296,9 +297,8 @@ def fill_trust(node: node_pb2.Node, state_view: StateView, freshness: Freshness)
         node.domain, list_installed_components(node.actual_state)
     )
     key = Key(node.domain, node.name, ACTUAL_STATE)
-    report_ms = (
-        get_effective_ms(state_view, key, report) if (report := state_view.winner(key)) else 0
-    )
+    report = find_latest_report(state_view, node.domain, node.name)
+    report_ms = get_effective_ms(state_view, key, report) if report else 0
     known_until_ms = get_reported_until_ms(node, report_ms, freshness)
     expire_ms = node.trust.runtime_attestation.expire_time.ToMilliseconds()
     node.trust.MergeFrom(

@@ -19,10 +19,10 @@ from dataclasses import dataclass
 from controller.fleet.state_view import StateView, get_effective_ms
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
-from federation.events.aspects import ACTUAL_STATE, EXISTENCE, INVENTORY, LOCAL_EVENT
+from federation.events.aspects import ACTUAL_STATE, EXISTENCE, INVENTORY, LOCAL_EVENT, LOCAL_REPORT
 from federation.events.identifiers import Aspect, Key
 
-#: The aspects that reports write.
+#: The replicated aspects that reports write.
 REPORTED_ASPECTS: tuple[Aspect, ...] = (ACTUAL_STATE, INVENTORY, LOCAL_EVENT)
 
 #: Maximum report credit. Covers an agent's largest backlog: 4,096 reports of the maximum size.
@@ -121,7 +121,7 @@ class NodeBudgets:
     ) -> float:
         """Reads the rate limiter timestamp from the node's latest report, falling back to the node's creation time."""
         times: list[int] = []
-        for aspect in (*REPORTED_ASPECTS, EXISTENCE):
+        for aspect in (*REPORTED_ASPECTS, LOCAL_REPORT, EXISTENCE):
             key = Key(domain, f"nodes/{node}", aspect)
             write = state_view.winner(key)
             if write is not None and (aspect != EXISTENCE or not times):

@@ -23,6 +23,7 @@ from controller.nodelink.connectivity import ConnectivityRecorder
 from controller.nodelink.drift_correction import DriftCorrector
 from controller.nodelink.duplicate_agents import DuplicateAgents
 from controller.nodelink.fences import FenceGuard
+from controller.nodelink.gauges import GaugePublisher
 from controller.nodelink.handshake import (
     ENROLLMENTS_BURST,
     ENROLLMENTS_PER_S,
@@ -100,6 +101,7 @@ class LinkManager:
         self._contested_nodes: set[str] = set()
         self.verifier = Ed25519Verifier()
         self.budgets = NodeBudgets(replica)
+        self.gauges = GaugePublisher(replica)
         self.report_pacer = report_pacer()
         self.attestation = AttestationScheduler(replica, self.links, self.verifier, self.budgets)
         self.drift_corrector = DriftCorrector(replica, self.links)

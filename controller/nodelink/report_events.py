@@ -11,6 +11,8 @@ import math
 from collections.abc import Container, Iterable, Sequence
 from typing import NamedTuple
 
+from controller.fleet.gauges.outbox import GaugeOutbox, publish_reports
+from controller.fleet.gauges.reports import find_held_report
 from controller.fleet.state_view import StateView, find_node_placement, set_time
 from controller.fleet.supply.hardware import preserve_first_hardware
 from controller.fleet.twin.node import DROPPED_REPORTS_WINDOW_S
@@ -88,6 +90,7 @@ def draft_reports(
     reporter: Reporter,
     reports: Sequence[CheckedReport],
     newest: Container[int],
+    gauges: GaugeOutbox,
 ) -> ReportDraftResult:
     """Adds new reports to a proposal, in order. Invalid and over-budget reports are dropped and counted.
 
@@ -100,6 +103,7 @@ def draft_reports(
         reports: The reports, in sequence order. Reports that were already written are skipped.
         newest: Sequence numbers of the latest state and inventory. These reports wait for budget instead of being
             dropped, so that stale state is not shown as current.
+        gauges: Decides which state reports stay in the local lane.
 
     Raises:
         NodeMoved: If the node is no longer in the reporter's domain.
@@ -119,6 +123,11 @@ def draft_reports(
             continue
         is_over_budget = account.wait_s > 0
         is_dropped = is_over_budget or entry.is_invalid
+        if not is_dropped and entry.aspect != ACTUAL_STATE:
+            # After a restore or a move, this report's number would hide the loss of a held report from the agent.
+            size_before = proposal.size
+            publish_reports(proposal, [(domain, subject)])
+            written_bytes += proposal.size - size_before
         if not is_dropped and written_bytes + entry.size_bytes > MAX_SUBMISSION_BYTES:
             result = ReportDraftResult(index)
             break
@@ -132,16 +141,20 @@ def draft_reports(
             continue
         written_bytes += entry.size_bytes
         account.charge(entry.size_bytes + REPORT_COST_BYTES)
-        if entry.aspect == ACTUAL_STATE:
+        aspect = entry.aspect
+        if aspect == ACTUAL_STATE:
             set_time(entry.report.actual_state.runtime.last_heartbeat_time, now_ms)
-        elif entry.aspect == INVENTORY:
+            aspect = gauges.select_aspect(
+                proposal, domain, subject, source, entry.report.actual_state
+            )
+        elif aspect == INVENTORY:
             preserve_first_hardware(
                 entry.report.inventory, INVENTORY.read(proposal, domain, subject)
             )
         body, paid_ms = getattr(entry.report, entry.aspect), math.ceil(account.paid_until_ms)
         report_marker = (source, sequence, max(1, paid_ms))
         proposal.write(
-            domain, subject, entry.aspect, body, principal=f"node:{node}", report=report_marker
+            domain, subject, aspect, body, principal=f"node:{node}", report=report_marker
         )
     counts.write(source)
     return result
@@ -153,13 +166,17 @@ def last_report_sequence(state_view: StateView, domain: str, node: str, source: 
     `source` is the ID of the agent's state directory. Reports are written in order and each replaces a whole value, so
     the last report is always among the node's current values.
     """
-    highest_sequence = 0
-    for aspect in (*REPORTED_ASPECTS, DROPPED_REPORTS):
-        for write in state_view.siblings(Key(domain, f"nodes/{node}", aspect)):
-            event = write.event()
-            if event.report_source == source:
-                highest_sequence = max(highest_sequence, event.report_sequence)
-    return highest_sequence
+    subject = f"nodes/{node}"
+    events = [
+        write.event()
+        for aspect in (*REPORTED_ASPECTS, DROPPED_REPORTS)
+        for write in state_view.siblings(Key(domain, subject, aspect))
+    ]
+    if (held := find_held_report(state_view, domain, subject)) is not None:
+        events.append(held.event())
+    return max(
+        (event.report_sequence for event in events if event.report_source == source), default=0
+    )
 
 
 class _DropCounters:

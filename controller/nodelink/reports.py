@@ -25,6 +25,7 @@ from functools import partial
 from itertools import takewhile
 
 from controller.eventlog.archive.archived_log import LogStorage
+from controller.fleet.gauges.outbox import GaugeOutbox
 from controller.nodelink.budgets import NodeBudgets
 from controller.nodelink.link import Link
 from controller.nodelink.report_events import (
@@ -104,6 +105,7 @@ class ReportIntake:
         last_committed: The sequence number of the agent's last committed report.
         blobs: The store for the chunks that reports reference.
         budgets: The per-node byte budgets.
+        gauges: Decides which reports stay in the local lane.
         pacer: Batches commits across links.
         storage: Returns the event log's disk usage. Reports wait while the log is out of space.
     """
@@ -114,12 +116,14 @@ class ReportIntake:
         last_committed: int,
         blobs: BlobStore,
         budgets: NodeBudgets,
+        gauges: GaugeOutbox,
         pacer: Pacer,
         storage: Callable[[], LogStorage | None],
     ) -> None:
         self._storage = storage
         self._link = link
         self._budgets = budgets
+        self._gauges = gauges
         self._pacer = pacer
         self._blobs = blobs
         self._last_sequence = last_committed
@@ -228,7 +232,9 @@ class ReportIntake:
             OSError: If the blob store cannot be read.
         """
         reporter = Reporter(self._link.domain, self._link.node, self._link.source)
-        draft = partial(draft_reports, budgets=self._budgets, reporter=reporter)
+        draft = partial(
+            draft_reports, budgets=self._budgets, reporter=reporter, gauges=self._gauges
+        )
         while True:
             await self._wake_event.wait()
             self._wake_event.clear()

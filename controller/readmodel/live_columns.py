@@ -63,6 +63,7 @@ from federation.events.aspects import (
     DOMAIN_SPEC,
     EXISTENCE,
     LINK_STATE,
+    LOCAL_REPORT,
     NODE_ASSIGNMENT,
     RETIREMENT,
     STREAM_SEALED,
@@ -119,6 +120,7 @@ RowListener = Callable[[npt.NDArray[np.int64], NodeChange], None]
 #: The aspects that `observe_rows` can handle, and the kind of change that each represents.
 CHANGE_BY_ASPECT: Final[Mapping[Aspect, NodeChange]] = {
     ACTUAL_STATE: NodeChange.MEASUREMENTS,
+    LOCAL_REPORT: NodeChange.MEASUREMENTS,
     LINK_STATE: NodeChange.FACTS,
     NODE_ASSIGNMENT: NodeChange.PROGRESS,
 }

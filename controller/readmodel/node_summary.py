@@ -28,6 +28,7 @@ from controller.fleet.assignment.report import LatestReport
 from controller.fleet.attestation.record import get_recorded_integrity
 from controller.fleet.desired.change_rules import DEFAULT_UPDATE_S, estimate_update_s
 from controller.fleet.drift_onset import get_step_times_ms
+from controller.fleet.gauges.reports import select_latest_report
 from controller.fleet.lifecycle.updates import UNSUCCESSFUL_STATES, display_lifecycle
 from controller.fleet.state_view import (
     Bodies,
@@ -312,9 +313,10 @@ def summarize_node(
     domain, subject = located_node.placement.domain, located_node.subject
     values = get_siblings_by_key(state_view, domain, subject, NODE_ASPECTS)
     winners = select_winners(state_view, values)
-    bodies: Bodies = {
-        aspect: write.body() for aspect, write in winners.items() if aspect in _READ_ASPECTS
-    }
+    writes = {aspect: write for aspect, write in winners.items() if aspect in _READ_ASPECTS}
+    if (report := select_latest_report(state_view, winners)) is not None:
+        writes[ACTUAL_STATE] = report
+    bodies: Bodies = {aspect: write.body() for aspect, write in writes.items()}
     limits, limit_results = limits or analyzer.get_limits(domain), LimitResults()
     if ACTUAL_STATE in bodies:
         limit_results = limits.check(bodies[ACTUAL_STATE])
@@ -533,7 +535,7 @@ def _compute_observed_fields(
     Any field that depends on the report must come from `measured_fields` or be listed in `NOT_BEFORE_REPORT`.
     """
     fields = dict(_OBSERVED)
-    link_write, report_write = winners.get(LINK_STATE), winners.get(ACTUAL_STATE)
+    link_write, report_write = winners.get(LINK_STATE), select_latest_report(state_view, winners)
     link = None if link_write is None else link_write.body()
     if report_write is not None:
         fields |= measured_fields(state_view, domain, subject, report_write, limits)

@@ -19,6 +19,7 @@ from controller.fleet.assignment.record import (
     read_assignment,
     serialize_outline,
 )
+from controller.fleet.gauges.reports import may_hold_reports
 from controller.fleet.twin.measurements import NodeChange
 from controller.fleet.twin.value_limits import DomainLimits
 from controller.readmodel.columns import NodeColumns
@@ -60,7 +61,7 @@ def observe_rows(
             limits = domain_inputs.get_limits(domain)
             for subject, fields in (
                 _read_reports(state, domain, nodes, limits)
-                if change is NodeChange.MEASUREMENTS
+                if change is NodeChange.MEASUREMENTS and not may_hold_reports(state, domain)
                 else _read_nodes(columns, StateScan(state, nodes), domain, nodes, limits, change)
             ):
                 row = nodes[subject]

@@ -31,6 +31,7 @@ from controller.sync.pending_grants import (
 )
 from controller.sync.strategy import EffectiveSyncStrategy, get_effective_sync_strategy
 from federation.events.aspects import STREAM_SEALED
+from federation.events.identifiers import Lane
 from federation.state.applied import AppliedCommit
 from federation.state.name_collisions import is_declined
 from federation.sync.backoff import Backoff
@@ -379,7 +380,8 @@ class ParentDialer:
         return sum(
             max(0, stream_state.received - durability.durable_sequence(parent, stream))
             for stream, stream_state in state.streams.items()
-            if state.authority.is_within(stream.domain, own_domain)
+            if stream.lane is not Lane.LOCAL
+            and state.authority.is_within(stream.domain, own_domain)
             and not is_declined(state, own_domain, stream.domain)
         )
 

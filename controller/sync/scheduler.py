@@ -15,9 +15,10 @@ from typing import Protocol
 
 from controller.readmodel.changes import Changes
 from controller.scheduling.turns import Turns
-from federation.events.identifiers import Lane, StreamId
+from federation.events.identifiers import StreamId
 from federation.rules.authority import AuthorityTable
 from federation.state.applied import AppliedCommit
+from federation.state.digests import MERGED_LANES
 from federation.state.state import FederationState
 from souverix.tasks import spawn
 
@@ -125,8 +126,8 @@ def find_affected_children(
     for stream in streams:
         path = tree.get_path(stream.domain) or (stream.domain,)
         children = [domain for domain in path if domain in child_domains]
-        # Children receive the streams of their ancestors too, except for audit streams.
-        if not children and stream.lane is not Lane.AUDIT:
+        # Children receive the streams of their ancestors too, except for audit and local streams.
+        if not children and stream.lane in MERGED_LANES:
             children = [
                 domain for domain in tree.get_branch(stream.domain) if domain in child_domains
             ]

@@ -48,7 +48,7 @@ _PLACEHOLDER_TAG = event_pb2.Event(pruned_digest=_UNKNOWN_DIGEST).SerializeToStr
 _PLACEHOLDER_BYTES = len(_PLACEHOLDER_TAG) + DIGEST_BYTES
 
 #: Lanes that can be pruned. The control and audit lanes are kept in full, as proof of permissions and actions.
-PRUNABLE_LANES = frozenset({Lane.STATE, Lane.TELEMETRY})
+PRUNABLE_LANES = frozenset({Lane.STATE, Lane.TELEMETRY, Lane.LOCAL})
 
 #: Maximum size of a locally written run. It is half of what a peer accepts, which leaves space for one more event.
 MAX_OWN_RUN_BYTES = 256 * 1024

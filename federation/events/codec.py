@@ -59,6 +59,7 @@ UNKNOWN_ASPECTS: Final = {
         _placeholder_aspect(
             "unknown_telemetry", stream_pb2.LANE_TELEMETRY, aspect_pb2.RETENTION_REPORTS
         ),
+        _placeholder_aspect("unknown_local", stream_pb2.LANE_LOCAL, aspect_pb2.RETENTION_REPORTS),
     )
 }
 

@@ -25,6 +25,8 @@ class Lane(enum.IntEnum):
     STATE = 2
     TELEMETRY = 3
     AUDIT = 4
+    #: Stays in its writer's log. Peers neither receive its events nor learn its positions.
+    LOCAL = 5
 
 
 #: Lanes by their number on the wire.

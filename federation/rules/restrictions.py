@@ -156,8 +156,11 @@ class StreamRestrictions:
         self._contradicted.add(stream)
 
     def affects(self, stream: StreamId) -> bool:
-        """Returns whether a revocation or an operator's accept or discard decision may apply to the stream."""
-        return (
+        """Returns whether a revocation or an operator's accept or discard decision may apply to the stream.
+
+        The local lane is exempt: a revocation's author cannot list those streams, so it would void all their events.
+        """
+        return stream.lane is not Lane.LOCAL and (
             stream.origin.controller in self._revocations
             or stream in self._decisions
             or stream in self._contradicted

@@ -35,7 +35,7 @@ from federation.rules.streams import StreamState
 from federation.state.stream_directory import StreamDirectory
 from souverix.internal.v1 import event_pb2
 
-#: The lanes whose events are merged into the state.
+#: The lanes whose events are merged into the state and replicated.
 MERGED_LANES: Final = (Lane.CONTROL, Lane.STATE, Lane.TELEMETRY)
 
 #: The control records that `FederationState.rank` depends on.

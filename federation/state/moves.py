@@ -9,6 +9,7 @@ from federation.events.codec import Write, dot_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.events.incarnations import FIRST_INCARNATION
 from federation.rules.keys import index_stream_ends
+from federation.state.digests import MERGED_LANES
 from federation.state.name_collisions import has_domain_in_scope
 from federation.state.state import FederationState
 from souverix.internal.v1.facts_pb2 import StreamEnd
@@ -262,7 +263,7 @@ def list_source_streams(
     streams = sorted(
         stream
         for stream in state.stream_directory.list_streams([move.source])
-        if stream.origin.controller in writers and stream.lane is not Lane.AUDIT
+        if stream.origin.controller in writers and stream.lane in MERGED_LANES
     )
     return streams[-MAX_ENDED_STREAMS:]
 

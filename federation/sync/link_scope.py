@@ -6,8 +6,9 @@
 - A controller's events are also sent back towards that controller, in case a restore has lost them. A child therefore
   returns the events of any ancestor that its parent lacks.
 
-There are three exceptions:
+There are four exceptions:
 
+- The local lane is never sent, announced or accepted.
 - If a domain restricts its observations (`federation.state.data_policy`), its telemetry streams are not sent upstream.
   They cannot be filtered without breaking the hash chain.
 - The streams of a domain that is declined on the link (`federation.state.name_collisions`) are not sent in either
@@ -98,7 +99,11 @@ class LinkScope:
         streams = self.state.stream_directory.list_in_log_order(
             filter(self.is_shared, self.get_branch())
         )
-        return {stream: self.state.streams[stream] for stream in streams}
+        return {
+            stream: self.state.streams[stream]
+            for stream in streams
+            if stream.lane is not Lane.LOCAL
+        }
 
     def is_shared(self, domain: str) -> bool:
         """Returns whether a domain's events are replicated on this link in either direction."""
@@ -126,7 +131,7 @@ class LinkScope:
         """Returns whether the stream is sent to the peer."""
         if self.is_retired or is_blocked_by_collision(self.state, stream):
             return False
-        if is_declined(self.state, self.child_domain, stream.domain):
+        if stream.lane is Lane.LOCAL or is_declined(self.state, self.child_domain, stream.domain):
             return False
         if self._is_missed_declaration(stream):
             return True
@@ -172,9 +177,10 @@ class LinkScope:
     def is_forbidden(self, stream: StreamId) -> bool:
         """Returns whether sending this stream is a protocol violation by the peer.
 
-        A child must not send streams of its ancestor domains, except to return events that an ancestor wrote.
+        A child must not send streams of its ancestor domains, except to return events that an ancestor wrote. No peer
+        may send the local lane.
         """
-        return (
+        return stream.lane is Lane.LOCAL or (
             self.peer_role is PeerRole.CHILD
             and stream.origin.controller != self.own_controller
             and stream.domain in self.ancestors

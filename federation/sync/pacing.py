@@ -20,13 +20,14 @@ from federation.events.aspects import (
     INVENTORY,
     LINK_STATE,
     LOCAL_EVENT,
+    LOCAL_REPORT,
 )
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 
 #: Aspects that nodes report automatically. No client waits for these events to be acknowledged.
-REPORTS: Final = (ACTUAL_STATE, INVENTORY, LOCAL_EVENT)
+REPORTS: Final = (ACTUAL_STATE, LOCAL_REPORT, INVENTORY, LOCAL_EVENT)
 
 #: Number of routine commits that are sent without delay after an idle period. It covers a command from issue to result.
 BURST = 8

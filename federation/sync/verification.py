@@ -101,7 +101,7 @@ def get_section(message: StateDigest | StateVerdict | StateListing | ListState) 
 def is_compared(scope: LinkScope, section: Section) -> bool:
     """Returns whether both sides of a link replicate a section of an active domain."""
     domain, lane = section
-    if lane is Lane.AUDIT or domain not in scope.table.records or not scope.is_shared(domain):
+    if lane not in MERGED_LANES or domain not in scope.table.records or not scope.is_shared(domain):
         return False
     parent_domain = scope.peer_domain if scope.peer_role is PeerRole.PARENT else scope.own_domain
     return lane is not Lane.TELEMETRY or not restricting_domain(
@@ -121,10 +121,7 @@ class DigestHistory:
         state, entries, time_ms = self.state, self._entries, hlc_to_ms(self.state.clock)
         for domain, _, lane in applied.streams:
             section = Section(domain, lane)
-            if (
-                lane is not Lane.AUDIT
-                and state.digests.count_unranked(state, section) <= MAX_RANKED
-            ):
+            if lane in MERGED_LANES and state.digests.count_unranked(state, section) <= MAX_RANKED:
                 position = state.digests.compute_position(state, section)
                 entries[section, position] = state.digests.compute_sums(state, section), time_ms
         while len(entries) > HISTORY_SIZE:

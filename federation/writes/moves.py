@@ -487,7 +487,7 @@ def report_cutoff(proposal: Proposal, move: DomainMove) -> None:
 
 
 def _local_stream_ends(proposal: Proposal, domain: str = "") -> list[StreamEnd]:
-    """Returns the ends of this controller's streams, including uncommitted writes.
+    """Returns the ends of this controller's replicated streams, including uncommitted writes.
 
     If `domain` is given, only that domain's non-audit streams are included.
     """
@@ -507,7 +507,8 @@ def _local_stream_ends(proposal: Proposal, domain: str = "") -> list[StreamEnd]:
             last_sequence=sequence,
         )
         for stream, sequence in sorted(last_sequences.items())
-        if not domain or (stream.domain == domain and stream.lane is not Lane.AUDIT)
+        if stream.lane is not Lane.LOCAL
+        and (not domain or (stream.domain == domain and stream.lane is not Lane.AUDIT))
     ]
 
 

@@ -61,11 +61,13 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import aspect_pb2, assignment_pb2, event_pb2, facts_pb2
 from souverix.v1 import connectivity_pb2
 
-#: Aspects that are copied when a node moves. The placement is rewritten instead.
+#: Aspects that are copied when a node moves. The placement is rewritten instead, and the local lane stays behind.
 MOVED_ASPECTS = tuple(
     aspect
     for aspect in DECLARED
-    if aspect.options.owner == aspect_pb2.OWNER_NODE and aspect != PLACEMENT
+    if aspect.options.owner == aspect_pb2.OWNER_NODE
+    and aspect != PLACEMENT
+    and aspect.lane is not Lane.LOCAL
 )
 
 _IN_SYNC_MODES = (

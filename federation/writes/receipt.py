@@ -14,7 +14,7 @@ from typing import NamedTuple
 from federation.errors import InvalidWrite
 from federation.events.chain import is_collapsed
 from federation.events.codec import Write
-from federation.events.identifiers import Origin, StreamId
+from federation.events.identifiers import Lane, Origin, StreamId
 from federation.events.incarnations import FIRST_INCARNATION, get_generation
 from federation.rules.acceptance import is_genesis_run
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, OUT_OF_SCOPE
@@ -109,9 +109,11 @@ def check_received_run(
         wall_ms: The current time.
 
     Raises:
-        InvalidWrite: If the run is malformed or too large.
+        InvalidWrite: If the run is malformed, too large or in the local lane.
     """
     validate_run(stream, run)
+    if stream.lane is Lane.LOCAL:
+        raise InvalidWrite(f"{peer} sent events of the local lane, which is never replicated")
     if run.seal.sequence <= head.received:
         return _check_duplicate(peer, stream, run, head, state)
     if run.first_sequence > head.received + 1:

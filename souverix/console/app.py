@@ -20,6 +20,7 @@ from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse, Re
 from starlette.routing import Match, Route
 
 from souverix.client import ApiError, AsyncClient, BadInput, ClientError, StatusCode
+from souverix.client.gauges import format_gauges
 from souverix.client.rollouts import count_wave_nodes
 from souverix.client.software import declared_versions, format_versions, reported_versions
 from souverix.console import display, frame
@@ -174,6 +175,7 @@ class Renderer:
             "rollout_url": rollouts.rollout_url,
             "declared_versions": declared_versions,
             "reported_versions": reported_versions,
+            "format_gauges": format_gauges,
             "format_versions": format_versions,
             "field_label": comparison.field_label,
             "rollout_state": rollouts.format_rollout_state,

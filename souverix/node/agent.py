@@ -511,7 +511,7 @@ class Agent:
             )
             raise SequenceReset(
                 f"report sequence mismatch: the controller has {acknowledged_count} reports, but the agent "
-                f"expected {expected_range}; one side was restored from a backup"
+                f"expected {expected_range}; the node was moved, or one side was restored from a backup"
             )
         self._backlog.acknowledge(acknowledged_count)
         self._identity.store_domain(welcome.domain)

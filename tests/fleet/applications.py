@@ -21,18 +21,21 @@ from souverix.node.updates.component import Component
 from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, read_service_settings
 from souverix.node.updates.pin_files import pins_file_path
 from souverix.node.updates.updater import CallResult
+from souverix.v1 import policy_pb2
 from tests.components import APP
-from tests.fleet.fleet import Settings
+from tests.fleet.fleet import Controller, Settings
 
 INSPECT_INTERVAL_S = 5
 
 
 @dataclass
 class Application:
-    """The component `app` of one node. A test may change its version and health behind the agent's back."""
+    """The component `app` of one node. A test may change its version, health and load behind the agent's back."""
 
     version: str = "1"
     is_healthy: bool = True
+    #: A gauge, which is reported unless it is None.
+    load: int | None = None
     #: Called after the updater has changed the version.
     on_install: Callable[[], object] = lambda: None
     #: Called after the updater has restarted the application without changing it.
@@ -51,7 +54,16 @@ class Application:
             if verb == "apply" and not target_version:
                 self.on_restart()
         health = "ok" if self.is_healthy else "failed"
-        return CallResult(0, f"version={self.version}\nhealth={health}\n")
+        values = "" if self.load is None else f"value.load={self.load}\n"
+        return CallResult(0, f"version={self.version}\nhealth={health}\n{values}")
+
+
+def limit_load(at: Controller, maximum: int) -> None:
+    """Creates the policy `limits` in a controller's domain, with an upper limit for the load of all applications."""
+    spec = policy_pb2.PolicySpec(value_limits=[{"value": f"{APP}.load", "max": maximum}])
+    at.api.CreatePolicy(
+        policy_pb2.CreatePolicyRequest(domain=at.name, policy_id="limits", spec=spec)
+    )
 
 
 class Applications:
@@ -60,6 +72,8 @@ class Applications:
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         self._by_node: dict[str, Application] = {}
         patch_updater_service(patch, self._run_updater)
+        # Otherwise, a load that changes often is reported only every five minutes.
+        patch.setattr("souverix.node.work.components.MIN_STABLE_S", 0)
 
     def add(self, node_id: str, application: Application) -> Settings:
         """Installs an application, and returns the agent settings to pass to `Fleet.add_node`."""

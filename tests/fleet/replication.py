@@ -64,11 +64,12 @@ def backlog(at: Controller) -> int:
 
 
 def stream_heads(at: Controller, domain: str, *, audit: bool = True) -> dict[str, tuple[int, str]]:
-    """Returns the length and chain hash of each stream in a domain, optionally without the audit lane."""
+    """Returns the length and chain hash of each replicated stream in a domain, optionally without the audit lane."""
     return {
         str(status.stream): (status.received, status.chain_hash)
         for status in at.api.ListStreams(controller_pb2.ListStreamsRequest(domain=domain)).streams
-        if audit or status.stream.lane != stream_pb2.LANE_AUDIT
+        if status.stream.lane != stream_pb2.LANE_LOCAL
+        and (audit or status.stream.lane != stream_pb2.LANE_AUDIT)
     }
 
 

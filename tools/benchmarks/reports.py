@@ -2,7 +2,7 @@
 
 `python -m tools.benchmarks.reports [NODES [PART...]]`. The parts:
 
-- `steady`: the nodes make 100 reports a second, each with new measurements.
+- `steady`: the nodes make 100 reports a second, each with new gauges and a change that goes upstream at once.
 - `burst`: they make ten each, as fast as the zone acknowledges them.
 - `control`: a policy of the zone changes twice a second while 100 reports a second flow. The time runs from before the
   call until a watch at the root shows it.

@@ -58,6 +58,9 @@ CHANGE_S = 4 * 3600
 #: Real seconds until a report is acknowledged, or has reached the region.
 TIMEOUT_S = 60.0
 
+#: An hour of the agents' date, in real seconds.
+GAUGE_INTERVAL_S = 2.5
+
 #: Keys read at a time.
 PAGE = 500
 
@@ -120,6 +123,7 @@ def run() -> dict[str, Any]:
         BenchmarkFederation(Path(path) / "federation", plans, setup=Setup.PLAINTEXT) as federation,
         BareEtcds(Path(path) / "bare", ["bare"]) as bare,
     ):
+        federation.configure(ZONE, f"agents.gauge_interval_s = {GAUGE_INTERVAL_S}")
         federation.start_all()
         return asyncio.run(_measure(federation, bare.endpoint("bare")))
 

@@ -20,6 +20,7 @@ from souverix.v1 import (
     domain_pb2,
     node_pb2,
     policy_pb2,
+    stream_pb2,
 )
 from tools.tour.stage import StepFailed
 
@@ -57,10 +58,12 @@ def backlog_of(lag: connectivity_pb2.ReplicationLag) -> int:
 
 
 async def received_of(client: AsyncClient, domain: str) -> dict[tuple[str, int], int]:
-    """Number of events in a domain's streams that a controller has, by (controller, lane)."""
+    """Number of events in a domain's replicated streams that a controller has, by (controller, lane)."""
     reply = await client.call(controller_pb2.ListStreamsRequest(domain=domain))
     return {
-        (status.stream.controller, status.stream.lane): status.received for status in reply.streams
+        (status.stream.controller, status.stream.lane): status.received
+        for status in reply.streams
+        if status.stream.lane != stream_pb2.LANE_LOCAL
     }
 
 

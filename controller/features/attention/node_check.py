@@ -14,6 +14,7 @@ from google.protobuf.message import Message
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.state_check import CheckContext
 from controller.fleet.attention.rules import Severity
+from controller.fleet.gauges.reports import find_latest_report
 from controller.fleet.lifecycle.stages import MAINTENANCE, LifecycleStage, get_lifecycle_stage
 from controller.fleet.state_view import get_effective_ms, get_field_or_effective_ms
 from controller.fleet.supply.admission_policy import AdmissionPolicy
@@ -21,7 +22,7 @@ from controller.fleet.twin.drift import DriftAnalyzer, NodeDrift
 from controller.fleet.twin.measurements import NodeChange
 from controller.fleet.twin.node import LocatedNode
 from controller.readmodel.columns import Column, NodeColumns
-from federation.events.aspects import ACTUAL_STATE, LIFECYCLE
+from federation.events.aspects import LIFECYCLE
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key
 from souverix.v1 import lifecycle_pb2, node_pb2
@@ -76,12 +77,14 @@ class CheckedNode:
     @cached_property
     def report(self) -> node_pb2.ActualState:
         """The node's latest report, or an empty report if it has never reported."""
-        return self.value(ACTUAL_STATE) or node_pb2.ActualState()
+        write = find_latest_report(self.facts, self.domain, self.subject)
+        return node_pb2.ActualState() if write is None else write.body()
 
     @cached_property
     def report_ms(self) -> int | None:
         """When the latest report took effect, or None if the node has never reported."""
-        return self.written_ms(ACTUAL_STATE)
+        write = find_latest_report(self.facts, self.domain, self.subject)
+        return None if write is None else self.written_ms(write.aspect)
 
     @cached_property
     def drift(self) -> NodeDrift:

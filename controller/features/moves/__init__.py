@@ -17,7 +17,7 @@ def install(host: Host) -> None:
     replica = host.replica
     host.serve(move_pb2, MoveService(replica))
     host.run_on_leader(MoveCoordinator(replica))
-    host.run_on_leader(MoveResponder(replica, host.issuer))
+    host.run_on_leader(MoveResponder(replica, host.issuer, host.node_links.link_manager.gauges))
     host.run_always(SuccessorSwitch(replica, host.issuer, host.blobs))
     past_moves = read_moves(host.config.controller.data_dir)
     host.signals.provide(

@@ -20,6 +20,7 @@ from controller.features.moves.node_scan import scan_nodes
 from controller.features.moves.progress import MAX_TEXT_CHARACTERS
 from controller.fleet import recovery
 from controller.fleet.enrollment.errors import CaUnavailable
+from controller.nodelink.gauges import GaugePublisher
 from controller.pki.issuing import Issuer
 from controller.replica.children import successor_id_conflict_reason
 from controller.replica.directory import ReplicaDirectory
@@ -57,8 +58,9 @@ class MoveResponder(Reconciler[tuple[str, int]]):
 
     needs_recovery = True
 
-    def __init__(self, replica: Replica, issuer: Issuer | None) -> None:
+    def __init__(self, replica: Replica, issuer: Issuer | None, gauges: GaugePublisher) -> None:
         super().__init__(replica)
+        self._gauges = gauges
         self._issuer = issuer
         self._domain = replica.config.controller.domain
         #: For each phase, the move field that identifies the domain that must reply, and the handler that prepares the
@@ -144,6 +146,8 @@ class MoveResponder(Reconciler[tuple[str, int]]):
                 await (await dialer.open(move.offer.addresses, tls)).close()
         except Unreachable as error:
             raise WrongState(f"it cannot reach {move.offer.controller}: {error}") from error
+        # The successor gets only replicated events.
+        await self._gauges.flush(self.replica.journal())
 
         def close(proposal: Proposal) -> None:
             # The committed state does not include work started by earlier requests in the same proposal.

@@ -28,6 +28,7 @@ from controller.fleet.drift_waivers import (
     POLICY_FIELD,
     VERSION_FIELD,
 )
+from controller.fleet.gauges.reports import find_held_report
 from controller.fleet.lifecycle.updates import display_lifecycle
 from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.revisions.marks import RolloutId
@@ -53,6 +54,7 @@ from federation.events.aspects import (
     INVENTORY,
     LIFECYCLE,
     LINK_STATE,
+    LOCAL_REPORT,
     NODE_ASSIGNMENT,
     NODE_SPEC,
     PLACEMENT,
@@ -79,7 +81,7 @@ ASPECTS_BY_TOP_LEVEL_FIELD: dict[str, tuple[Aspect, ...]] = {
     "trust": (ATTESTATION,),
     "observations": (INVENTORY, ACTUAL_STATE),
     "drift_waivers": (DRIFT_WAIVER,),
-    "last_known_good": (ACTUAL_STATE,),
+    **dict.fromkeys(("last_known_good", "gauge_time"), (ACTUAL_STATE,)),
     **dict.fromkeys(("steps", "assigned_revisions"), (NODE_ASSIGNMENT,)),
     "unconfirmed": DECLARED_ASPECTS,
 }
@@ -198,8 +200,8 @@ class _Explainer:
                 top_level_field,
                 tuple(candidate for candidate in NODE_ASPECTS if candidate == top_level_field),
             )
-            for aspect in aspects:
-                yield from self._explain_key(self._get_node_key(aspect), _DECIDES)
+            for key in dict.fromkeys(map(self._get_node_key, aspects)):
+                yield from self._explain_key(key, _DECIDES)
             if len(aspects) == 1:
                 yield from self._explain_history(self._get_node_key(aspects[0]))
 
@@ -216,7 +218,9 @@ class _Explainer:
         return "" if displayed_state is recorded_state else displayed_state.reason
 
     def _get_node_key(self, aspect: Aspect) -> Key:
-        return Key(self._located_node.placement.domain, self._located_node.subject, aspect)
+        domain, subject = self._located_node.placement.domain, self._located_node.subject
+        is_held = aspect == ACTUAL_STATE and find_held_report(self._state, domain, subject)
+        return Key(domain, subject, LOCAL_REPORT if is_held else aspect)
 
     def _explain_key(
         self, key: Key, role: history_pb2.ExplanationRole, note: str = ""

@@ -91,7 +91,7 @@ class OutageService(ServicePart):
             is_relevant = stream.domain in ancestors - hidden_ancestors or tree.is_within(
                 stream.domain, domain
             )
-            if is_relevant and stream.lane is not Lane.TELEMETRY:
+            if is_relevant and stream.lane not in (Lane.TELEMETRY, Lane.LOCAL):
                 remote_controller, is_link_endpoint = history.hop.far, history.is_link_endpoint
                 event_ranges[stream] = find_outage_events(
                     period,

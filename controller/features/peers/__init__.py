@@ -59,6 +59,7 @@ def install(host: Host) -> None:
         host.payloads,
         host.find_payload,
         host.ledger_handover,
+        host.node_links.link_manager.gauges,
         directory,
         key,
     )

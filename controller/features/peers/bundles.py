@@ -25,6 +25,7 @@ from controller.features.peers.review.revisions import list_delivered_revisions
 from controller.features.policies.restarts import FindPayload
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.revisions.marks import RolloutId
+from controller.nodelink.gauges import GaugePublisher
 from controller.replica.blobs import BlobStore
 from controller.replica.node_rules import get_current_freshness
 from controller.replica.owners import ContentClaim
@@ -109,6 +110,7 @@ class BundleMethods(ServicePart):
         payloads: Payloads,
         find_payload: FindPayload,
         handover: LedgerHandover,
+        gauges: GaugePublisher,
         directory: Path,
         private_key: X25519PrivateKey | None,
     ) -> None:
@@ -117,6 +119,7 @@ class BundleMethods(ServicePart):
         self._blobs = blobs
         self._payloads = payloads
         self._find_payload = find_payload
+        self._gauges = gauges
         self._directory = directory
         self._private_key = private_key
         #: The record of bundles exchanged with each peer.
@@ -136,6 +139,8 @@ class BundleMethods(ServicePart):
             await asyncio.to_thread(self._directory.mkdir, parents=True, exist_ok=True)
             await asyncio.to_thread(_check_disk_space, self._directory, options.payloads.size_bytes)
             replica, stores = self._replica, (self._blobs, self._payloads)
+            if options.peer.is_parent:
+                await self._gauges.flush(replica.journal())
             # The key must match the endorsements in the manifest, even if it changes during the export.
             export = open_exporter(
                 replica, *stores, replica.signer.current, options, self._directory

@@ -8,9 +8,9 @@ from itertools import product
 from typing import NamedTuple
 
 from controller.fleet.configuration_drift import compute_configuration_hash
+from controller.fleet.gauges.reports import find_latest_report
 from controller.fleet.state_view import StateView
 from controller.fleet.supply.applications import get_reported_updater
-from federation.events.aspects import ACTUAL_STATE
 from souverix.internal.v1.assignment_pb2 import StepComponent
 from souverix.settings.applications import REMOVALS, is_updater_satisfied
 from souverix.v1 import node_pb2
@@ -100,7 +100,8 @@ class LatestReport(NamedTuple):
 
 def read_latest_report(state_view: StateView, domain: str, subject: str) -> LatestReport:
     """Returns the latest report of a node ("nodes/{id}")."""
-    return LatestReport(ACTUAL_STATE.read(state_view, domain, subject) or node_pb2.ActualState())
+    report = find_latest_report(state_view, domain, subject)
+    return LatestReport(node_pb2.ActualState() if report is None else report.body())
 
 
 def compute_spec_digest(spec: node_pb2.ComponentSpec) -> str:

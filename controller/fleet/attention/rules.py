@@ -16,6 +16,9 @@ KIND_NAMES: Final[Mapping[int, str]] = {
     if number
 }
 
+#: Low-battery threshold. Agents report in 5% steps, so the item appears while at least 10% remains.
+LOW_BATTERY_PCT: Final = 15
+
 
 class Severity(enum.IntEnum):
     """The severity of an attention item. Values match `AttentionSeverity` in the API."""

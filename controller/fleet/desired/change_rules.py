@@ -15,8 +15,9 @@ from typing import Final, NamedTuple
 
 from controller.fleet.desired.effective import EffectiveState
 from controller.fleet.domain_rules import path_to
+from controller.fleet.gauges.reports import find_latest_report
 from controller.fleet.state_view import StateView
-from federation.events.aspects import ACTUAL_STATE, DOMAIN_SPEC, LINK_STATE
+from federation.events.aspects import DOMAIN_SPEC, LINK_STATE
 from souverix.settings.time_windows import parse_windows
 from souverix.v1 import connectivity_pb2, domain_pb2, node_pb2
 
@@ -167,7 +168,8 @@ def check_change_allowed(
         node_level,
     ]
     levels = levels if obeys_windows else without_windows(levels)
-    report = ACTUAL_STATE.read(state_view, domain, subject) or node_pb2.ActualState()
+    report_write = find_latest_report(state_view, domain, subject)
+    report = node_pb2.ActualState() if report_write is None else report_write.body()
     update_duration_s = 1 if has_started else estimate_update_s(report)
     reasons = [
         reason

@@ -41,6 +41,7 @@ from controller.fleet.drift_waivers import (
     POLICY_FIELD,
     Waivers,
 )
+from controller.fleet.gauges.reports import find_latest_report
 from controller.fleet.state_view import (
     StateView,
     get_effective_ms,
@@ -236,7 +237,10 @@ class DriftAnalyzer:
         desired, rendered, actual = node.desired, node.rendered, node.report.actual
         spec = NODE_SPEC.read(state_view, domain, subject) or node_pb2.NodeSpec()
         key = Key(domain, subject, ACTUAL_STATE)
-        report, rules = state_view.winner(key), _comparison_rules(desired.policies)
+        report, rules = (
+            find_latest_report(state_view, domain, subject),
+            _comparison_rules(desired.policies),
+        )
         compare = partial(
             ComponentComparison,
             actual=actual,

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from controller.fleet.attestation.record import evaluate_integrity, get_recorded_integrity
+from controller.fleet.gauges.reports import select_latest_report
 from controller.fleet.lifecycle.updates import display_lifecycle
 from controller.fleet.provenance import build_apply_status
 from controller.fleet.state_view import (
@@ -24,6 +25,7 @@ from controller.fleet.state_view import (
     get_effective_ms,
     get_siblings_by_key,
     is_unconfirmed,
+    optional_ms,
     select_winners,
     set_duration,
     set_time,
@@ -42,7 +44,6 @@ from controller.fleet.twin.connectivity import (
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.last_known import fill_last_known_time
 from federation.events.aspects import (
-    ACTUAL_STATE,
     AGENT_KEY,
     ATTESTATION,
     DECLARED,
@@ -176,7 +177,6 @@ NODE_ASPECTS = WRITABLE_ASPECTS + tuple(
 
 #: Aspects that are copied unchanged into the `Node` field of the same name.
 _COPIED_ASPECTS: tuple[Aspect, ...] = (
-    ACTUAL_STATE,
     INVENTORY,
     LIFECYCLE,
     AGENT_KEY,
@@ -266,7 +266,7 @@ def fill_stored_fields(
     if apply_status := build_apply_status(state_view, values[: len(WRITABLE_ASPECTS)]):
         node.apply_status.CopyFrom(apply_status)
     _fill_declared(node, winners)
-    _fill_reported(node, winners)
+    _fill_reported(node, state_view, winners)
     fill_recorded_link(node, winners)
     fill_supply_chain(node, winners)
     _fill_times(node, state_view, located_node, winners)
@@ -293,15 +293,18 @@ def fill_dynamic_fields(
 def _fill_last_contact(
     node: node_pb2.Node, state_view: StateView, winners: Winners, freshness: Freshness
 ) -> None:
-    """Advances a node's heartbeat time and uptime to its last known contact, and labels a last known report.
+    """Advances a node's heartbeat time and uptime to its last known contact, and dates its report and gauges.
 
     The reported values go stale, because a change in these fields alone does not trigger a new report.
     """
-    report = winners.get(ACTUAL_STATE)
+    report = select_latest_report(state_view, winners)
     if report is None:
         return
     runtime = node.actual_state.runtime
-    report_ms = get_effective_ms(state_view, Key(node.domain, node.name, ACTUAL_STATE), report)
+    report_ms = get_effective_ms(state_view, Key(node.domain, node.name, report.aspect), report)
+    # A report can have waited in a backlog, and a node's clock can be ahead. The earlier time is safe in both cases.
+    measured_ms = optional_ms(node.actual_state, "report_time")
+    set_time(node.gauge_time, report_ms if measured_ms is None else min(report_ms, measured_ms))
     connectivity = node.connectivity
     link = connectivity.last_known if connectivity.HasField("last_known") else connectivity.link
     fill_last_known_time(node, unchanged_until_ms(link, report_ms), freshness)
@@ -340,13 +343,15 @@ def _fill_declared(node: node_pb2.Node, winners: Winners) -> None:
         node.drift_waivers.extend(waiver_write.body().waivers)
 
 
-def _fill_reported(node: node_pb2.Node, winners: Winners) -> None:
+def _fill_reported(node: node_pb2.Node, state_view: StateView, winners: Winners) -> None:
     for aspect in _COPIED_ASPECTS:
         winner = winners.get(aspect)
         if winner is not None:
             getattr(node, aspect).CopyFrom(winner.body())
-    if node.HasField("actual_state"):
+    report = select_latest_report(state_view, winners)
+    if report is not None:
         actual = node.actual_state
+        actual.CopyFrom(report.body())
         actual.reported_version = reported_version(node.spec.component_type, actual)
     if node.actual_state.HasField("last_known_good"):
         node.actual_state.ClearField("last_known_good")
@@ -356,7 +361,7 @@ def _fill_reported(node: node_pb2.Node, winners: Winners) -> None:
     trust_chain = winners.get(TRUST_CHAIN)
     if trust_chain is not None:
         node.trust.certificate_chain.extend(trust_chain.body().certificates)
-    inventory, report = winners.get(INVENTORY), winners.get(ACTUAL_STATE)
+    inventory = winners.get(INVENTORY)
     if inventory is not None:
         node.observations.last_snapshot_ref = observation_id(inventory)
     if report is not None:
@@ -394,6 +399,7 @@ class _CachedNode(NamedTuple):
     aspects: Aspects
     partial_node: node_pb2.Node
     winners: Winners
+    report: Write[node_pb2.ActualState] | None
 
 
 class NodeCache:
@@ -418,6 +424,8 @@ class NodeCache:
             cached_node is None
             or cached_node.located_node != located_node
             or cached_node.aspects != aspects
+            # A revocation invalidates a held report without any write to the node.
+            or cached_node.report is not select_latest_report(state, cached_node.winners)
         ):
             if (
                 aspects is None
@@ -442,7 +450,7 @@ class NodeCache:
         winners, partial_node = select_winners(state, values), node_pb2.Node()
         fill_stored_fields(partial_node, state, located_node, values, winners)
         cached_node = self._nodes[located_node.subject] = _CachedNode(
-            located_node, dict(aspects), partial_node, winners
+            located_node, dict(aspects), partial_node, winners, select_latest_report(state, winners)
         )
         if len(self._nodes) > NODE_CACHE_SIZE:
             self._nodes.popitem(last=False)

@@ -73,6 +73,12 @@ class DomainLimits:
         self._limits = [limits[key] for key in sorted(limits)]
         self._digest = hashlib.blake2b(b"%a" % sorted(limits), digest_size=16).digest()
 
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, DomainLimits) and self._digest == other._digest
+
+    def __hash__(self) -> int:
+        return hash(self._digest)
+
     def check(self, report: node_pb2.ActualState) -> LimitResults:
         """Checks a report's measured values against every limit."""
         if not self._limits:

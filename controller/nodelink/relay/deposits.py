@@ -184,6 +184,7 @@ class DepositHandler:
                 draft_reports,
                 budgets=self._link_manager.budgets,
                 reporter=reporter,
+                gauges=self._link_manager.gauges.outbox,
                 newest=get_latest_snapshot_sequences(new_reports),
             )
             while new_reports:

@@ -62,6 +62,7 @@ class Reconnect:
             last_committed,
             link_manager.blobs,
             link_manager.budgets,
+            link_manager.gauges.outbox,
             link_manager.report_pacer,
             lambda: link_manager.replica.log_storage,
         )

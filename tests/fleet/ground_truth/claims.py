@@ -15,7 +15,7 @@ from souverix.v1 import domain_pb2, node_pb2
 from souverix.v1.connectivity_pb2 import CONNECTIVITY_MODE_LIVE
 from souverix.v1.drift_pb2 import DRIFT_STATE_IN_SPEC, DRIFT_STATE_UNKNOWN
 from souverix.v1.node_pb2 import RUNTIME_HEALTH_FAILED, RUNTIME_HEALTH_OK
-from tests.fleet.ground_truth.truth import NodeState, Truth
+from tests.fleet.ground_truth.truth import MAX_LOAD, NodeState, Truth
 from tools.lab.stubs import Stub
 
 COMPONENT = "app"
@@ -94,6 +94,17 @@ class ClaimChecker:
             self._require_state("version", node, as_of_s, _runs_reported_version)
         if node.drift.state == DRIFT_STATE_IN_SPEC:
             self._require_state("in spec", node, as_of_s, _runs_desired_version)
+        if _get_reported_load(node) is not None:
+            self._check_gauge(node, as_of_s)
+
+    def _check_gauge(self, node: node_pb2.Node, as_of_s: float | None) -> None:
+        """Upstream, a gauge must have been true at its own time, but its side of the limit is part of the status."""
+        self._require_state(
+            "gauge", node, node.gauge_time.ToMilliseconds() / 1000, _has_reported_load
+        )
+        self._require_state("limit", node, as_of_s, _is_on_reported_side_of_limit)
+        if node.domain == self._observer and as_of_s is None:
+            self._require_state("gauge in its zone", node, None, _has_reported_load)
 
     def _check_freshness(self, domain: domain_pb2.Domain) -> None:
         if domain.id == self._observer:
@@ -204,6 +215,19 @@ def _get_reported_version(node: node_pb2.Node) -> str:
 
 def _runs_reported_version(node: node_pb2.Node, state: NodeState) -> bool:
     return state.version == _get_reported_version(node)
+
+
+def _get_reported_load(node: node_pb2.Node) -> int | None:
+    loads = (each.values["load"] for each in node.actual_state.components if "load" in each.values)
+    return next(map(int, loads), None)
+
+
+def _has_reported_load(node: node_pb2.Node, state: NodeState) -> bool:
+    return state.load == _get_reported_load(node)
+
+
+def _is_on_reported_side_of_limit(node: node_pb2.Node, state: NodeState) -> bool:
+    return ((state.load or 0) > MAX_LOAD) == ((_get_reported_load(node) or 0) > MAX_LOAD)
 
 
 def _runs_desired_version(node: node_pb2.Node, state: NodeState) -> bool:

@@ -12,7 +12,7 @@ from typing import Any
 
 from tests.fleet.ground_truth.claims import NODE_DETECTION_DELAY_S
 from tests.fleet.ground_truth.thief import Theft, move_node_out_of
-from tests.fleet.ground_truth.truth import PARENTS
+from tests.fleet.ground_truth.truth import MAX_LOAD, PARENTS
 from tests.fleet.ground_truth.world import World
 
 STEP_COUNT = 20
@@ -22,6 +22,9 @@ STOLEN_DOMAINS = ("zone-a", "region", "global", "island", "region", "zone-b")
 
 #: The number of attacks before the revocation, before the replacement, after it, and after the fleet has recovered.
 ATTACKS_PER_PHASE = 2
+
+#: One in five loads exceeds the limit. A load hardly ever repeats, so it identifies the time of its measurement.
+LOADS = range(MAX_LOAD * 5 // 4)
 
 #: Pauses after a step. Short ones make faults overlap, and the long one outlasts every detection delay.
 PAUSES_S = (0, 0, 3, 12, NODE_DETECTION_DELAY_S + 5)
@@ -59,7 +62,9 @@ def run_history(world: World, seed: int) -> None:
     if world.is_staged:
         world.run_job()
     air_gap_plan = _plan_air_gap_actions(random.Random(f"air gap {seed}"), world.is_staged)
+    load_rng = random.Random(f"loads {seed}")
     for step in range(STEP_COUNT):
+        world.set_load(load_rng.choice(list(world.nodes)), load_rng.choice(LOADS))
         for action, arguments in air_gap_plan[step]:
             print(f"{time.time() - start_s:5.0f} s: {action.__name__}", *arguments)
             action(world, *arguments)

@@ -13,6 +13,9 @@ from typing import NamedTuple
 
 PARENTS = {"region": "global", "zone-a": "region", "zone-b": "global", "island": "region"}
 
+#: A policy's upper limit for the load of every application.
+MAX_LOAD = 900_000
+
 
 class NodeState(NamedTuple):
     """The real state of a node at one time."""
@@ -21,6 +24,7 @@ class NodeState(NamedTuple):
     reaches: str
     is_healthy: bool
     version: str
+    load: int | None = None
 
 
 #: For each domain, the latest time at which any information can have left its controller and reached an observer.

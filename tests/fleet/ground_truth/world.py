@@ -19,11 +19,11 @@ import pytest
 
 from souverix.cli.exit_codes import ExitCode
 from souverix.node.main import main as souverix_node
-from tests.fleet.applications import Application, Applications
+from tests.fleet.applications import Application, Applications, limit_load
 from tests.fleet.fleet import JOIN_TIME_S, Controller, Fleet
 from tests.fleet.ground_truth.claims import ClaimChecker, FalseClaim
 from tests.fleet.ground_truth.rollout_claims import RolloutChecker
-from tests.fleet.ground_truth.truth import PARENTS, Horizon, NodeState, Truth
+from tests.fleet.ground_truth.truth import MAX_LOAD, PARENTS, Horizon, NodeState, Truth
 from tests.fleet.runtime import Host, run_command
 from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
 from tests.fleet.theft import copy_admin
@@ -87,12 +87,15 @@ class World:
         }
         fleet.root.ctl("set domain global --drift-correction correct --yes")
         fleet.root.ctl("create policy global/app --version app=1 --yes")
+        limit_load(fleet.root, MAX_LOAD)
         self.advance(JOIN_TIME_S)
         self.carry_bundle("island")
         applications = Applications(patch)
         for node_id, domain in FIRST_HOMES.items():
             self._applications[node_id] = Application(
-                on_install=self.record_truth, on_restart=partial(self.truth.record_restart, node_id)
+                load=0,
+                on_install=self.record_truth,
+                on_restart=partial(self.truth.record_restart, node_id),
             )
             self.truth.homes[node_id].add(domain)
             settings = applications.add(node_id, self._applications[node_id])
@@ -110,7 +113,9 @@ class World:
         """Records the present state of all hosts and links."""
         for node_id, node in self.nodes.items():
             application = self._applications[node_id]
-            state = NodeState(_get_reached(node), application.is_healthy, application.version)
+            state = NodeState(
+                _get_reached(node), application.is_healthy, application.version, application.load
+            )
             self.truth.record_node(node_id, state)
         running = {domain for domain, host in self.controllers.items() if host.is_running}
         links = [link for link in PARENTS.items() if _get_reached(self.controllers[link[0]])]
@@ -181,6 +186,10 @@ class World:
 
     def toggle_health(self, node_id: str) -> None:
         self._applications[node_id].is_healthy ^= True
+
+    def set_load(self, node_id: str, load: int) -> None:
+        self._applications[node_id].load = load
+        self.record_truth()
 
     def install_by_hand(self, node_id: str) -> None:
         self._applications[node_id].version = self._next_version()

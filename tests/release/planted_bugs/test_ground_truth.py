@@ -87,6 +87,11 @@ BUGS = {
         "updated count|completed|step",
         1,
     ),
+    "crossed-limit-is-held": PlantedBug(
+        {"controller.fleet.gauges.thresholds.NodeThresholds.is_crossed": lambda *_: False},
+        "limit",
+        0,
+    ),
     "revoked-host-signs-bundles": PlantedBug(
         {"controller.sync.bundle.authentication._check_trusted": lambda *_, **__: None},
         "theft",

@@ -40,8 +40,17 @@ def sent(scope: LinkScope, lane: Lane = Lane.STATE) -> set[str]:
     return {domain for domain in (*PARENTS, "unknown") if scope.is_sent(stream(domain, lane))}
 
 
-@pytest.mark.parametrize("lane", list(Lane))
-def test_all_lanes_of_the_subtree_are_sent_upstream(lane: Lane) -> None:
+def test_the_local_lane_is_neither_sent_nor_accepted() -> None:
+    for scope in (
+        scope_of("edge-a1", PeerRole.PARENT, "region-a"),
+        scope_of("region-a", PeerRole.CHILD, "edge-a1"),
+    ):
+        assert sent(scope, Lane.LOCAL) == set()
+        assert scope.is_forbidden(stream("edge-a1", Lane.LOCAL))
+
+
+@pytest.mark.parametrize("lane", [lane for lane in Lane if lane is not Lane.LOCAL])
+def test_all_other_lanes_of_the_subtree_are_sent_upstream(lane: Lane) -> None:
     assert sent(scope_of("edge-a1", PeerRole.PARENT, "region-a"), lane) == {"edge-a1", "cell-1"}
 
 

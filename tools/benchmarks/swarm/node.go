@@ -76,13 +76,15 @@ func (n *node) run(ctx context.Context, onLive func()) {
 	}
 }
 
-// reportState reports new measurements: of the host, and of its component.
+// reportState reports new measurements: of the host, and of its component. One value is not a number, so that a zone
+// sends every report upstream at once.
 func (n *node) reportState() {
 	state := parsed(n.State, &api.ActualState{})
 	state.ReportTime = now()
 	state.Runtime.Uptime = durationpb.New(time.Since(n.boot).Truncate(10 * time.Millisecond))
 	state.Runtime.BatteryPct = proto.Uint32(40 + rand.Uint32N(61))
 	state.Components[0].Values = map[string]string{
+		"peer":          fmt.Sprintf("p%x", rand.Uint32()),
 		"sessions":      fmt.Sprint(rand.IntN(5000)),
 		"temperature_c": fmt.Sprintf("%.1f", 35+20*rand.Float64()),
 	}

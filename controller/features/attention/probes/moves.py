@@ -13,6 +13,7 @@ from federation.events.aspects import MOVE_REPLY
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Key, Lane
 from federation.rules.keys import index_stream_ends
+from federation.state.digests import MERGED_LANES
 from federation.state.moves import (
     COLLECTION,
     find_outgoing_move,
@@ -201,7 +202,7 @@ def _check_late_writes(context: ProbeContext, move: DomainMove) -> Iterator[Cond
     late_writers = [
         stream.origin.controller
         for stream, progress in ((stream, state.streams[stream]) for stream in streams)
-        if stream.lane is not Lane.AUDIT
+        if stream.lane in MERGED_LANES
         and is_after_cutoff(state, move, stream.origin, stream.lane, progress.applied)
         and (progress.index.commit_time_ms(progress.applied) or 0) > window_start_ms
     ]

@@ -24,6 +24,7 @@ from souverix.cli.output.times import duration_seconds, format_time, time_in
 from souverix.cli.requests import send
 from souverix.cli.results import (
     Columns,
+    age,
     build_status_cell,
     enum_cell,
     present,
@@ -197,7 +198,7 @@ def _show_node(session: Session, node_id: str, watch: bool, selection: Mapping[s
     def show_tables() -> None:
         show_table(session, NODE_COLUMNS, [node])
         session.output.line()
-        show_differences(session, node.drift)
+        show_differences(session, node)
         config = node.drift.config_drift
         if text := format_compliance(node):
             session.output.note(f"policy compliance: {text}")
@@ -263,11 +264,15 @@ def delete_waiver(session: Session, **option_values: Any) -> None:
     present_write(session, reply, f"waiver for {option_values['field']} on {reply.node.id} revoked")
 
 
-def show_differences(session: Session, drift: drift_pb2.Drift) -> None:
+def show_differences(session: Session, node: node_pb2.Node) -> None:
     """Prints a node's drifting fields, and the reasons why any declared changes have not been assigned to it yet."""
+    drift = node.drift
     is_unknown = drift.state == drift_pb2.DRIFT_STATE_UNKNOWN
     empty_note = "drift is unknown" if is_unknown else "no differences"
     session.output.table(FIELD_COLUMNS, build_field_rows(drift), empty_note)
+    has_values = drift.policy_drift.values or any(each.HasField("value") for each in drift.waived)
+    if has_values and node.HasField("gauge_time"):
+        session.output.line(f"measured values were reported {age(node, 'gauge_time')} ago")
     if drift.delays:
         session.output.line()
         show_table(session, DELAY_COLUMNS, drift.delays)

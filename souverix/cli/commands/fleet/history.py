@@ -43,6 +43,7 @@ from souverix.v1 import (
 OBSERVED_ASPECTS = (
     aspect_names.INVENTORY,
     aspect_names.ACTUAL_STATE,
+    aspect_names.LOCAL_REPORT,
     aspect_names.LINK_STATE,
     aspect_names.LOCAL_EVENT,
 )

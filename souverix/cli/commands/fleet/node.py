@@ -52,6 +52,7 @@ from souverix.cli.results import (
 )
 from souverix.cli.session import Session
 from souverix.client.aspects import UNKNOWN_ASPECTS
+from souverix.client.gauges import format_gauges
 from souverix.client.software import (
     build_software_rows,
     declared_versions,
@@ -255,10 +256,11 @@ def describe_node(
             "by its data policy"
         )
     session.output.line()
-    show_differences(session, node.drift)
+    show_differences(session, node)
     if node.actual_state.components:
         session.output.line()
         show_table(session, _build_component_columns(node), node.actual_state.components)
+    _show_gauges(session, node)
     if node.steps:
         session.output.line()
         show_table(session, ROLLOUT_STEP_COLUMNS, node.steps)
@@ -419,6 +421,16 @@ def _show_software(session: Session, node: node_pb2.Node) -> None:
     for item in software:
         if item.reason:
             session.output.line(f"{item.name}: {item.reason}")
+
+
+def _show_gauges(session: Session, node: node_pb2.Node) -> None:
+    """Prints the node's measured values and their age, if it has any."""
+    rows: list[list[Cell]] = [
+        [name, value, age(node, "gauge_time")] for name, value in format_gauges(node).items()
+    ]
+    if rows:
+        session.output.line()
+        session.output.table(("MEASUREMENT", "VALUE", "AGE"), rows, "")
 
 
 def _show_trust(session: Session, node: node_pb2.Node) -> None:

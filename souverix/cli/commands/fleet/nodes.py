@@ -138,6 +138,7 @@ NODES = Resource(
         Minor("AS OF"): "as_of_time",
         "FLAGS": flags_cell,
         **reported_columns(),
+        Wide("GAUGE AGE"): "gauge_time",
         Wide("TRUST"): format_trust_score,
         Wide("LABELS"): labels,
     },
