@@ -68,6 +68,11 @@ class Changes:
         for subscription in self._subscriptions:
             subscription.offer(applied_commit)
 
+    @property
+    def has_computed_listeners(self) -> bool:
+        """Whether `publish_recomputed` has any recipient."""
+        return bool(self._computed_listeners)
+
     def publish_recomputed(self, applied_commit: AppliedCommit) -> None:
         """Publishes keys whose computed value changed without a commit, to the listeners that opted in."""
         for listener in self._computed_listeners:

@@ -4,7 +4,7 @@
 
 The type determines the storage: `bool`, `float` and this module's integer types are stored directly, and all other
 types are interned. The default applies to nodes that have no value. Each `Field` exposes the column for filtering,
-sorting and grouping. The column is persisted in the `StoredSummary` field of the same name.
+sorting and grouping. Every column is checkpointed, so an interned type must consist of scalars, bytes and tuples.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ import sys
 import weakref
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from operator import attrgetter, le
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -17,14 +17,13 @@ import numpy.typing as npt
 from controller.fleet.state_view import StateView
 from controller.readmodel.drift_cache import (
     DIGEST_BYTES,
-    UNCACHEABLE,
     DomainInputs,
     DriftComparison,
     RowInputs,
 )
 from controller.readmodel.ids import GROWTH_FRACTION, INITIAL_ROWS, IdIndex
 from controller.readmodel.node_summary import COLUMNS, NodeSummary
-from controller.readmodel.totals import EVIDENCE_FIELDS, Totals
+from controller.readmodel.totals import COUNTED_FIELDS, EVIDENCE_FIELDS, Totals
 from souverix.v1.drift_pb2 import DriftDelay
 
 V = TypeVar("V", bound=Hashable)
@@ -93,13 +92,46 @@ INTERNED_COLUMNS: dict[str, Any] = {
     column.name: column.empty for column in COLUMNS if not column.number
 }
 
+#: Interned columns that have few distinct values in most fleets. Their codes take one byte until they need more.
+NARROW_COLUMNS = (
+    *("region", "zone", "component_type", "relay", "lifecycle_state", "declared", "constraints"),
+    *("governing_policy", "applying_policies", "drift_kinds", "hardware", "issuer"),
+)
+
 #: Columns that record the inputs from which a row was computed.
 INPUT_COLUMNS: dict[str, Any] = {"inputs": f"S{DIGEST_BYTES}", "domain_inputs": np.int32}
+
+#: The columns in a checkpoint, and their dtypes there.
+SAVED_COLUMNS: dict[str, np.dtype[Any]] = {
+    **{name: np.dtype(dtype) for name, (dtype, _) in NUMERIC_COLUMNS.items()},
+    **dict.fromkeys(INTERNED_COLUMNS, np.dtype(np.int32)),
+    **{name: np.dtype(dtype) for name, dtype in INPUT_COLUMNS.items()},
+    "present": np.dtype(np.bool_),
+}
 
 #: Values of the "stale" column: the node needs a new drift comparison, or must be read again in full.
 COMPARE, READ = 1, 2
 
+#: Values of the "unsaved" column: the row was refreshed from the node's records, or only has a new drift comparison.
+REFRESHED, COMPARED = 1, 2
+
+#: Number of rows that a search or a count processes at once, which keeps its temporary arrays small.
+SCAN_ROWS = 32_768
+
+_NARROW_CODES = 256
+
 _NO_ROWS = np.empty(0, np.int64)
+
+
+class RowBlock(NamedTuple):
+    """A copy of some rows."""
+
+    rows: npt.NDArray[np.int64]
+    ids: npt.NDArray[np.bytes_]
+    #: The values of `SAVED_COLUMNS`.
+    arrays: Mapping[str, Column]
+    #: For each interned column, the values that its codes stand for.
+    dictionaries: Mapping[str, Sequence[Any]]
 
 
 class NodeColumns:
@@ -119,24 +151,17 @@ class NodeColumns:
         }
         self.totals = Totals()
         self._columns: dict[str, Column] = {
-            **{
-                name: np.full(INITIAL_ROWS, empty, dtype)
-                for name, (dtype, empty) in NUMERIC_COLUMNS.items()
-            },
-            **{name: np.zeros(INITIAL_ROWS, np.int32) for name in INTERNED_COLUMNS},
-            "drift_kinds": np.zeros(
-                INITIAL_ROWS, np.uint8
-            ),  # Four kinds have only 16 combinations.
-            **{name: np.zeros(INITIAL_ROWS, dtype) for name, dtype in INPUT_COLUMNS.items()},
-            "present": np.zeros(INITIAL_ROWS, np.bool_),
+            **{name: np.zeros(INITIAL_ROWS, dtype) for name, dtype in SAVED_COLUMNS.items()},
+            **{name: np.zeros(INITIAL_ROWS, np.uint8) for name in NARROW_COLUMNS},
             "stale": np.zeros(INITIAL_ROWS, np.uint8),
-            "unsaved": np.zeros(INITIAL_ROWS, np.bool_),
+            "unsaved": np.zeros(INITIAL_ROWS, np.uint8),
         }
+        for name, (_, empty) in NUMERIC_COLUMNS.items():
+            self._columns[name].fill(empty)
         self.domain_inputs: Interner[DomainInputs] = Interner(DomainInputs())
-        #: By row, when the node's drift will change without a commit. Sparse, because few nodes have waivers or date
-        #: limits.
-        self._expiry_ms: dict[int, int] = {}
-        #: The earliest unprocessed time in `_expiry_ms`, which avoids a scan when nothing is due.
+        #: The values that the "stale" column may contain, which avoids a scan when no row is stale.
+        self._stale_kinds: set[int] = set()
+        #: The earliest unprocessed "valid_until_ms", which avoids a scan when nothing is due.
         self._next_expiry_ms = sys.maxsize
 
     def __len__(self) -> int:
@@ -180,17 +205,12 @@ class NodeColumns:
             row = self._new_row(node_id)
         previous_summary = self.summary(row)
         self._columns["stale"][row] = 0
-        self._columns["unsaved"][row] = True
+        self._columns["unsaved"][row] = REFRESHED
         self._columns["inputs"][row] = row_inputs.inputs
         self._columns["domain_inputs"][row] = self.domain_inputs.code(row_inputs.domain_inputs)
-        if summary is None:
-            self._expiry_ms.pop(row, None)
-        else:
+        if summary is not None:
             summary = _clamp_summary(summary)
-            if summary.valid_until_ms == sys.maxsize:
-                self._expiry_ms.pop(row, None)
-            else:
-                self._set_expiry(row, summary.valid_until_ms)
+            self._next_expiry_ms = min(self._next_expiry_ms, summary.valid_until_ms)
         if previous_summary == summary:
             return False
         if previous_summary is not None:
@@ -203,36 +223,51 @@ class NodeColumns:
             for (name, interner), value in zip(
                 self.values.items(), _get_interned(summary), strict=True
             ):
-                columns[name][row] = interner.code(value)
+                if (code := interner.code(value)) >= _NARROW_CODES:
+                    self._widen(name)
+                columns[name][row] = code
             self._update_totals(summary, 1)
         return True
 
-    def load(
-        self,
-        node_ids: Sequence[str],
-        summaries: Sequence[NodeSummary],
-        row_inputs: Sequence[RowInputs],
-    ) -> None:
-        """Bulk-loads summaries from the store. The nodes must not have rows yet."""
-        first_row, end_row = len(self.ids), len(self.ids) + len(node_ids)
-        if end_row > len(self._columns["present"]):
-            self.reserve(max(end_row, int(first_row * (1 + GROWTH_FRACTION))))
-        self.ids.extend(node_ids)
-        fields = dict(zip(NodeSummary._fields, zip(*summaries, strict=True), strict=True))
-        columns = {name: column[first_row:end_row] for name, column in self._columns.items()}
-        for name in NUMERIC_COLUMNS:
-            columns[name][:] = fields[name]
-        for name, interner in self.values.items():
-            columns[name][:] = list(map(interner.code, fields[name]))
-        columns["inputs"][:] = [inputs.inputs for inputs in row_inputs]
-        columns["domain_inputs"][:] = [
-            self.domain_inputs.code(inputs.domain_inputs) for inputs in row_inputs
-        ]
-        columns["present"][:] = True
-        for row, expiry_ms in enumerate(fields["valid_until_ms"], first_row):
-            if expiry_ms != sys.maxsize:
-                self._set_expiry(row, expiry_ms)
-        self._update_totals_bulk(columns["domain"], columns, 1, count_nodes=True)
+    def copy_rows(self, rows: npt.NDArray[np.int64]) -> RowBlock:
+        """Copies rows for another thread. The dictionaries are shared, which is safe because they only grow."""
+        return RowBlock(
+            rows,
+            self.ids.column(rows),
+            {name: self._columns[name][rows] for name in SAVED_COLUMNS},
+            {name: interner.values for name, interner in self._get_interners().items()},
+        )
+
+    def load(self, row_count: int, blocks: Iterable[RowBlock]) -> None:
+        """Fills an empty table. Later blocks override earlier ones. Raises `ValueError` if a row is missing."""
+        self.reserve(row_count)
+        ids, interners = np.zeros(row_count, "S1"), self._get_interners()
+        for block in blocks:
+            ids = ids.astype(np.promote_types(ids.dtype, block.ids.dtype), copy=False)
+            ids[block.rows] = block.ids
+            arrays = dict(block.arrays)
+            for name, values in block.dictionaries.items():
+                arrays[name] = self._intern(name, interners[name], values).take(arrays[name])
+            for name, array in arrays.items():
+                self._columns[name][block.rows] = array
+        if (ids == b"").any():
+            raise ValueError("the blocks do not contain all rows")
+        self.ids.load(ids)
+        self._next_expiry_ms = 0
+        present_rows = np.flatnonzero(self.column("present"))
+        for start in range(0, len(present_rows), SCAN_ROWS):
+            rows = present_rows[start : start + SCAN_ROWS]
+            counted = {name: self._columns[name][rows] for name in COUNTED_FIELDS}
+            self._update_totals_bulk(self._columns["domain"][rows], counted, 1, count_nodes=True)
+
+    def replace_with(self, other: NodeColumns) -> None:
+        """Takes over the rows of another table, which must not be used afterwards."""
+        self.ids, self._columns, self.totals = other.ids, other._columns, other.totals
+        self.values, self.domain_inputs = other.values, other.domain_inputs
+        self._stale_kinds, self._next_expiry_ms = other._stale_kinds, other._next_expiry_ms
+
+    def _get_interners(self) -> dict[str, Interner[Any]]:
+        return {**self.values, "domain_inputs": self.domain_inputs}
 
     def put_comparisons(
         self,
@@ -251,6 +286,8 @@ class NodeColumns:
         """
         self._columns["domain_inputs"][rows] = domain_inputs
         self._columns["stale"][rows] = 0
+        unsaved = self._columns["unsaved"]
+        unsaved[rows[unsaved[rows] != REFRESHED]] = COMPARED
         fields = zip(DriftComparison._fields, zip(*comparisons, strict=True), strict=True)
         return self._replace(
             rows, {name: self._encode(name, values)[comparison_indexes] for name, values in fields}
@@ -258,6 +295,7 @@ class NodeColumns:
 
     def put_fields(self, rows: npt.NDArray[np.int64], fields: Sequence[Mapping[str, Any]]) -> None:
         """Updates selected fields. `fields` has one mapping per row, all with the same keys in the same order."""
+        self._columns["unsaved"][rows] = REFRESHED
         values = zip(*(row_fields.values() for row_fields in fields), strict=True)
         self._replace(
             rows,
@@ -270,11 +308,21 @@ class NodeColumns:
     def _encode(self, name: str, values: Sequence[Any]) -> Column:
         """Converts values to the column's storage format, interning or clamping them as needed."""
         if name in self.values:
-            values = list(map(self.values[name].code, values))
+            return self._intern(name, self.values[name], values)
         try:
             return np.array(values, self._columns[name].dtype)
         except OverflowError:
             return self._encode(name, [_clamp(name, value) for value in values])
+
+    def _intern(self, name: str, interner: Interner[Any], values: Iterable[Any]) -> Column:
+        """Returns the codes of a column's values, and ensures that the column can hold them."""
+        codes = list(map(interner.code, values))
+        if len(interner) > _NARROW_CODES:
+            self._widen(name)
+        return np.array(codes, self._columns[name].dtype)
+
+    def _widen(self, name: str) -> None:
+        self._columns[name] = self._columns[name].astype(SAVED_COLUMNS[name], copy=False)
 
     def _replace(
         self, rows: npt.NDArray[np.int64], new_values: Mapping[str, Column]
@@ -291,7 +339,8 @@ class NodeColumns:
         if not EVIDENCE_FIELDS.isdisjoint(added_values):
             for name in EVIDENCE_FIELDS.difference(added_values):
                 removed_values[name] = added_values[name] = self._columns[name][rows]
-        self._columns["unsaved"][rows] = True
+        if (expiry_ms := new_values.get("valid_until_ms")) is not None:
+            self._next_expiry_ms = int(expiry_ms.min(initial=self._next_expiry_ms))
         domains = self._columns["domain"][rows[is_changed]]
         self._update_totals_bulk(
             domains,
@@ -314,10 +363,11 @@ class NodeColumns:
     def mark_for_read(self, rows: npt.NDArray[np.int64]) -> None:
         """Marks rows as needing a full read."""
         self._columns["stale"][rows] = READ
+        self._stale_kinds.add(READ)
 
     def mark_saved(self, rows: npt.NDArray[np.int64]) -> None:
         """Marks rows as persisted in the store."""
-        self._columns["unsaved"][rows] = False
+        self._columns["unsaved"][rows] = 0
 
     def summaries(self, rows: npt.NDArray[np.int64]) -> list[tuple[NodeSummary | None, RowInputs]]:
         """Returns the summary in each row, with the inputs from which it was computed."""
@@ -328,9 +378,6 @@ class NodeColumns:
             values_by_field[name] = [
                 interner.values[code] for code in self._columns[name][rows].tolist()
             ]
-        values_by_field["valid_until_ms"] = [
-            self._expiry_ms.get(row, sys.maxsize) for row in rows.tolist()
-        ]
         summaries = map(
             NodeSummary._make,
             zip(*(values_by_field[field_name] for field_name in NodeSummary._fields), strict=True),
@@ -355,8 +402,6 @@ class NodeColumns:
         fields: dict[str, Any] = {name: columns[name][row].item() for name in NUMERIC_COLUMNS}
         for name, interner in self.values.items():
             fields[name] = interner.values[columns[name][row]]
-        if row in self._expiry_ms:
-            fields["valid_until_ms"] = self._expiry_ms[row]
         return NodeSummary(**fields)
 
     def mark_stale(self, rows: npt.NDArray[np.bool_], staleness: int = READ) -> None:
@@ -366,32 +411,43 @@ class NodeColumns:
         """
         stale = self.column("stale")
         rows = rows & self.column("present")
-        is_unshared = self.column("inputs", np.flatnonzero(rows)) == UNCACHEABLE
-        stale[rows] = np.maximum(stale[rows], np.where(is_unshared, READ, staleness))
+        # The last byte of a digest is zero only for `UNCACHEABLE`, and is much faster to compare.
+        is_unshared = self.column("inputs").view(np.uint8)[DIGEST_BYTES - 1 :: DIGEST_BYTES] == 0
+        np.maximum(stale, rows * np.uint8(staleness), out=stale)
+        stale[rows & is_unshared] = READ
+        self._stale_kinds |= {staleness, READ}
 
     def mark_expired(self, now_ms: int) -> None:
         """Marks rows as stale if a waiver or date limit has changed their drift by `now_ms`."""
         if self._next_expiry_ms > now_ms:
             return
-        for row in [row for row, expiry_ms in self._expiry_ms.items() if expiry_ms <= now_ms]:
-            self._columns["stale"][row] = READ
-        self._next_expiry_ms = min(
-            (expiry_ms for expiry_ms in self._expiry_ms.values() if expiry_ms > now_ms),
-            default=sys.maxsize,
-        )
+        expiry_ms = self.column("valid_until_ms")
+        is_expired = expiry_ms <= now_ms
+        self.mark_for_read(np.flatnonzero(is_expired & self.column("present")))
+        self._next_expiry_ms = int(expiry_ms.min(where=~is_expired, initial=sys.maxsize))
+
+    def count_stale(self) -> int:
+        """Returns the number of stale rows."""
+        return int(np.count_nonzero(self.column("stale"))) if self._stale_kinds else 0
 
     def find_stale_rows(self, staleness: int, limit: int, start: int = 0) -> npt.NDArray[np.int64]:
         """Returns up to `limit` stale rows that need the given kind of refresh (`READ` or `COMPARE`).
 
         The search begins at row `start`, and wraps around.
         """
-        stale = self.column("stale")
-        # Fast path: usually no row is stale, and this check is five times faster than the search.
-        if not stale.view(np.bool_).any():
+        if staleness not in self._stale_kinds:
             return _NO_ROWS
-        rows = np.flatnonzero(stale == staleness)
-        first = int(rows.searchsorted(start))
-        return np.concatenate((rows[first:][:limit], rows[:first][:limit]))[:limit]
+        stale, found_rows, count = self.column("stale"), [_NO_ROWS], 0
+        for first, end in ((start, len(stale)), (0, start)):
+            for offset in range(first, end, SCAN_ROWS):
+                window = stale[offset : min(offset + SCAN_ROWS, end)]
+                found_rows.append(np.flatnonzero(window == staleness)[: limit - count] + offset)
+                count += len(found_rows[-1])
+                if count == limit:
+                    return np.concatenate(found_rows)
+        if not count:
+            self._stale_kinds.remove(staleness)
+        return np.concatenate(found_rows)
 
     def in_domains(self, domains: set[str], rows: Rows = slice(None)) -> npt.NDArray[np.bool_]:
         """Returns a mask of the rows whose node is present and belongs to one of the domains."""
@@ -414,10 +470,6 @@ class NodeColumns:
     def subjects(self, rows: npt.NDArray[np.int64]) -> Iterator[str]:
         """Yields the subject ("nodes/{id}") of each row."""
         return (f"nodes/{node_id.decode()}" for node_id in self.ids.column(rows).tolist())
-
-    def _set_expiry(self, row: int, end_ms: int) -> None:
-        self._expiry_ms[row] = end_ms
-        self._next_expiry_ms = min(self._next_expiry_ms, end_ms)
 
     def _update_totals_bulk(
         self,

@@ -13,6 +13,7 @@ This design is specific to Souverix. The comparison itself is in `controller/fle
 from __future__ import annotations
 
 import hashlib
+import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
@@ -57,7 +58,7 @@ from federation.events.aspects import (
 )
 from federation.events.identifiers import Aspect, Key
 from federation.state.state import FederationState
-from souverix.v1 import artifact_pb2, node_pb2
+from souverix.v1 import node_pb2
 
 #: The fields whose drift can be unknown, in the bit order of `DriftComparison.drift_unknown`. `COMPONENTS_FIELD`
 #: represents all component fields.
@@ -118,17 +119,14 @@ class DriftComparison(NamedTuple):
 class DomainInputs(NamedTuple):
     """Digests of the drift inputs that all nodes in a domain share. A digest is empty if there is no such input."""
 
-    #: All policies and releases from the root down to the domain, and whether its domains delay changes.
+    #: All policies, supply policies and releases from the root down to the domain, and whether it delays changes.
     policies: bytes = b""
     #: The timestamp caps of the domain.
     timestamp_caps: bytes = b""
-    #: True if an admission policy is enforced. Drift then also depends on the time and on artifact verdicts, so
-    #: comparisons are not cached.
-    has_supply_policy: bool = False
 
     def differs_only_in_policies(self, other: DomainInputs) -> bool:
         """Returns whether only the policies differ from `other`, so that nodes can be compared without a full read."""
-        return not self.has_supply_policy and self._replace(policies=other.policies) == other
+        return self._replace(policies=other.policies) == other
 
 
 class RowInputs(NamedTuple):
@@ -271,6 +269,19 @@ class DomainInputsCache:
         #: The digest of each domain's own artifacts and releases.
         self._releases: dict[str, bytes] = {}
         self._timestamp_caps: dict[str, bytes] | None = None
+        #: The time for which the inputs are valid. A comparison must use it in order to be cached.
+        self.now_ms = 0
+        #: The times at which the same artifact verdicts are expired as at `now_ms`.
+        self._valid_times_ms = range(sys.maxsize)
+
+    def set_time(self, now_ms: int) -> bool:
+        """Sets the time at which artifact verdicts are evaluated. Returns whether that may have changed any inputs."""
+        self.now_ms = now_ms
+        if now_ms in self._valid_times_ms:
+            return False
+        self._valid_times_ms = range(sys.maxsize)
+        self.invalidate()
+        return True
 
     def invalidate(self) -> None:
         """Clears the cache. Call this when a policy, an artifact, a timestamp cap or the domain tree changes."""
@@ -291,6 +302,8 @@ class DomainInputsCache:
                 # Trust affects the result: if several artifacts have the same version, a verified artifact is
                 # preferred.
                 parts += [*releases, trust_digest(effective_policy(self._state, domain)).encode()]
+            if owner := AdmissionPolicy(self._state, self.now_ms).find_enforcing_domain(domain):
+                parts.append(f"enforced by {owner}".encode())
             levels = get_inherited_constraints(self._state, domain)
             if any(level.blocker for level in levels):
                 parts.append(b"observe-only")
@@ -309,14 +322,8 @@ class DomainInputsCache:
             )
             if self._timestamp_caps is None:
                 self._timestamp_caps = self._read_timestamp_caps()
-            has_supply_policy = (
-                AdmissionPolicy(self._state, 0).mode(domain)
-                == artifact_pb2.ENFORCEMENT_MODE_ENFORCE
-            )
             timestamp_caps = self._timestamp_caps.get(domain, b"")
-            domain_inputs = self._by_domain[domain] = DomainInputs(
-                policies_digest, timestamp_caps, has_supply_policy
-            )
+            domain_inputs = self._by_domain[domain] = DomainInputs(policies_digest, timestamp_caps)
         return domain_inputs
 
     def get_limits(self, domain: str) -> DomainLimits:
@@ -356,14 +363,33 @@ class DomainInputsCache:
     def _digest_releases(self, domain: str) -> bytes:
         if domain not in self._releases:
             events = [
-                repr((domain, subject, aspect, write.origin, write.sequence)).encode()
+                repr(
+                    (domain, subject, aspect, write.dot, write is self._state.winner(key))
+                ).encode()
                 for collection, aspects in _RELEASE_ASPECTS.items()
                 for subject in self._state.iter_subjects(domain, collection)
                 for aspect in aspects
-                for write in self._state.siblings(Key(domain, subject, aspect))
+                for key in [Key(domain, subject, aspect)]
+                for write in self._state.siblings(key)
             ]
+            if events:
+                events += self._iter_verdict_inputs(domain)
             self._releases[domain] = _digest(sorted(events)) if events else b""
         return self._releases[domain]
+
+    def _iter_verdict_inputs(self, domain: str) -> Iterator[bytes]:
+        """Yields the serialized inputs that decide which verdicts of a domain's own artifacts are valid."""
+        yield trust_digest(effective_policy(self._state, domain)).encode()
+        for subject in self._state.iter_subjects(domain, "artifacts"):
+            verdict = ARTIFACT_VERDICT.read(self._state, domain, subject)
+            if verdict is None or not verdict.HasField("expire_time"):
+                continue
+            expiry_ms, times_ms = verdict.expire_time.ToMilliseconds(), self._valid_times_ms
+            if expiry_ms > self.now_ms:
+                self._valid_times_ms = range(times_ms.start, min(times_ms.stop, expiry_ms))
+            else:
+                self._valid_times_ms = range(max(times_ms.start, expiry_ms), times_ms.stop)
+                yield subject.encode()
 
     def _read_timestamp_caps(self) -> dict[str, bytes]:
         """Returns a digest of each domain's timestamp caps, which limit the effective time of its events."""

@@ -7,7 +7,7 @@ IDs are never reused, so neither are rows. The IDs are stored in one byte array 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from typing import Literal
 
 import numpy as np
@@ -62,18 +62,10 @@ class IdIndex:
             self.order()
         return row
 
-    def extend(self, node_ids: Sequence[str]) -> None:
-        """Adds new IDs in bulk, assigning rows in the given order."""
-        keys = np.array([node_id.encode() for node_id in node_ids])
-        if keys.dtype.itemsize > self._ids.itemsize:
-            self._ids = self._ids.astype(keys.dtype)
-        end_row = self._count + len(keys)
-        if end_row > len(self._ids):
-            self.reserve(max(end_row, len(self._ids) + int(len(self._ids) * GROWTH_FRACTION)))
-        self.order()
-        self._ids[self._count : end_row] = keys
-        self._insert_sorted(np.arange(self._count, end_row, dtype=np.int32))
-        self._count = end_row
+    def load(self, ids: npt.NDArray[np.bytes_]) -> None:
+        """Fills an empty index with the ID of each row, and takes ownership of the array."""
+        self._ids, self._count = ids, len(ids)
+        self._order = np.argsort(ids, kind="stable").astype(np.int32)
 
     def find_row(self, node_id: str) -> int | None:
         """Returns the row for an ID, or None if the ID is unknown."""

@@ -7,10 +7,10 @@ commit or is counted as pending in the query's freshness.
 The amount of work depends on the change:
 
 - A new measurement or link state only updates the fields that are derived from it.
-- A policy change only repeats the drift comparison, once per group of equivalent nodes.
+- A policy or release change only repeats the drift comparison, once per group of equivalent nodes.
 - Anything else, including a change to the domain tree or an expired waiver, causes a full read of the affected nodes.
 
-Rows are persisted to the store after the event log is written, and loaded again at startup.
+The rows and the pending nodes are checkpointed with the state (see `column_checkpoint.py`), so a restart resumes here.
 """
 
 from __future__ import annotations
@@ -21,9 +21,7 @@ import logging
 import time
 from collections import OrderedDict
 from collections.abc import (
-    AsyncIterator,
     Callable,
-    Container,
     Iterable,
     Iterator,
     Mapping,
@@ -34,27 +32,25 @@ from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
-from google.protobuf.message import DecodeError
 
 from controller.fleet.revisions.history import REVISION_ASPECTS
-from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.measurements import NodeChange
 from controller.fleet.twin.node import HISTORY_ASPECTS, find_node
 from controller.readmodel.changes import Changes
+from controller.readmodel.column_checkpoint import FULL_READ, CheckpointWriter, load_checkpoint
 from controller.readmodel.columns import COMPARE, READ, NodeColumns
+from controller.readmodel.compared_rows import compare_rows, mark_changed_inputs
 from controller.readmodel.domain_summaries import DomainTree, OldestReports
-from controller.readmodel.drift_cache import DomainInputsCache, DriftCacheKey, RowInputs
+from controller.readmodel.drift_cache import RowInputs
 from controller.readmodel.graph_index import GraphIndex
 from controller.readmodel.observed_rows import observe_rows
 from controller.readmodel.redundancy_groups import GroupIndex
+from controller.readmodel.store.column_parts import ColumnChanges
 from controller.readmodel.store.connections import StoreFileCorrupt
-from controller.readmodel.stored_summary import FORMAT_ID, pack, unpack
+from controller.readmodel.store.store import Store
 from controller.readmodel.summarizer import Summarizer
-from controller.readmodel.trust_scores import (
-    invalidate_trust_after_commit,
-    invalidate_trust_after_restore,
-)
+from controller.readmodel.trust_scores import invalidate_trust_after_commit
 from controller.scheduling.time_slices import BacklogSlicer, TimeSlicer
 from federation.events.aspects import (
     ACTUAL_STATE,
@@ -75,7 +71,6 @@ from federation.state.applied import AppliedCommit
 from federation.state.scan import StateScan
 from federation.state.state import FederationState
 from souverix.index_lag import record_index_lag
-from souverix.v1 import artifact_pb2
 
 _log = logging.getLogger(__name__)
 
@@ -98,11 +93,12 @@ OBSERVED_PER_READ = 16
 BURST_REPORTS = 200
 BURST_PAUSE_S = 2.0
 
-#: Maximum number of rows per comparison slice. Takes just over a millisecond when most comparisons are cached.
-MAX_COMPARE_BATCH = 512
+#: Maximum number of rows per comparison slice, and the number of groups of equivalent rows that makes a slice shrink.
+MAX_COMPARE_BATCH = 4096
+MAX_COMPARE_GROUPS = 512
 
-#: Number of rows loaded per slice at startup, before RPCs are served. A slice takes about 20 milliseconds.
-LOAD_BATCH_SIZE = 2000
+#: Number of nodes to look up per slice, when a restart has interrupted the initial load.
+LOOKUP_BATCH = 4096
 
 #: Number of loaded rows to spot-check. If any of them is wrong, all rows are recomputed.
 SPOT_CHECK_ROWS = 64
@@ -129,7 +125,8 @@ CHANGE_BY_ASPECT: Final[Mapping[Aspect, NodeChange]] = {
 _NO_FULL_READ_ASPECTS = frozenset({*HISTORY_ASPECTS, *CHANGE_BY_ASPECT})
 
 #: Aspects that can change a policy's current or stable revision, or how a domain delivers it.
-_POLICY_INPUTS = REVISION_ASPECTS | {DOMAIN_SPEC}
+_POLICY_INPUTS = REVISION_ASPECTS | {DOMAIN_SPEC, SUPPLY_POLICY}
+_POLICY_COLLECTIONS = ("policies/", "artifacts/", "releases/")
 
 
 class ViewFreshness(NamedTuple):
@@ -170,8 +167,11 @@ class LiveColumns:
         self._row_listeners: list[RowListener] = []
         #: Domains whose subtree must be read or compared again.
         self._dirty_domains: dict[str, int] = {}
-        #: Nonexistent nodes that have no row, and whose absence has not been persisted yet.
-        self._absent_subjects: OrderedDict[str, None] = OrderedDict()
+        #: Nodes whose last read failed. They are read again after a restart.
+        self._unreadable_subjects: set[str] = set()
+        #: None until the columns have been restored, or the store has first asked for their changes.
+        self._checkpoint: CheckpointWriter | None = None
+        self._is_restoring = False
         self._unread_subjects: Iterator[str] | None = None
         self._unread_count = 0
         self._started = self._is_in_burst = False
@@ -227,7 +227,7 @@ class LiveColumns:
 
     def start(self) -> None:
         """Schedules the initial read of all nodes and starts tracking commits. Later calls have no effect."""
-        if not self._started:
+        if not self._started and not self._is_restoring:
             self._started = True
             self.domain_inputs.invalidate()
             subjects = self._state.table.subjects
@@ -239,33 +239,29 @@ class LiveColumns:
             self.columns.reserve(self._unread_count)
             self._unread_subjects = self._subjects()
 
-    async def restore(self, pages: AsyncIterator[list[tuple[str, str, bytes | None]]]) -> None:
-        """Loads persisted rows from pages of (domain, subject, row), and schedules reads for missing or invalid rows.
+    async def restore(self, store: Store) -> None:
+        """Loads the store's checkpoint, and schedules the refresh of all nodes that it lacks or lists as pending.
 
-        Call this after the state is restored and before any further commit is applied.
+        Call this after the state is restored and before any further commit is applied. Raises `StoreFileCorrupt`.
         """
-        start_s = time.monotonic()
-        self._started = True
-        subjects = self._state.table.subjects
-        self.columns.reserve(
-            sum(
-                len(node_subjects)
-                for (_, kind), node_subjects in subjects.items()
-                if kind == "nodes"
-            )
-        )
-        unread_subjects: dict[str, None] = {}
-        async for page in pages:
-            for start in range(0, len(page), LOAD_BATCH_SIZE):
-                self._load(page[start : start + LOAD_BATCH_SIZE], unread_subjects)
-                await asyncio.sleep(0)
-        self._unread_subjects = iter(unread_subjects)
-        self._unread_count = len(unread_subjects)
-        self._mark_changed_inputs()
-        invalidate_trust_after_restore(self.columns, self._state)
-        self._mark_retired()
+        start_s, self._is_restoring = time.monotonic(), True
+        saved, manifest = await store.read_columns(load_checkpoint), None
+        if saved is not None and saved.manifest.head.next_offset == self._state.next_offset:
+            manifest = saved.manifest
+            self.columns.replace_with(saved.columns)
+            for subject, change in saved.pending.items():
+                if change == FULL_READ:
+                    self._dirty_subjects[subject] = None
+                else:
+                    self._partial_updates[subject] = change
+        if manifest is None or manifest.head.has_unread_nodes:
+            await self._schedule_missing_nodes()
+        self.domain_inputs.set_time(self._now_ms())
+        mark_changed_inputs(self.columns, self.domain_inputs)
         self.columns.mark_expired(self._now_ms())
-        self._spot_check(unread_subjects)
+        self._checkpoint = CheckpointWriter(self.columns, self._get_pending_change, manifest)
+        self._started, self._is_restoring = True, False
+        self._spot_check()
         _log.info(
             "loaded cached node summaries",
             extra={
@@ -275,67 +271,28 @@ class LiveColumns:
             },
         )
 
-    def _load(
-        self, page: list[tuple[str, str, bytes | None]], unread_subjects: dict[str, None]
-    ) -> None:
-        """Loads a page of stored rows. Nodes whose row is missing or corrupt are added to `unread_subjects`."""
-        ids, summaries, row_inputs = [], [], []
-        for domain, subject, data in page:
-            kind, _, node_id = subject.partition("/")
-            if kind != "nodes":
-                continue
-            if data is None:
-                unread_subjects[subject] = None
-            elif data:
-                try:
-                    summary, inputs = unpack(domain, data)
-                except (DecodeError, ValueError):
-                    unread_subjects[subject] = None
-                    continue
-                ids.append(node_id)
-                summaries.append(summary)
-                row_inputs.append(inputs)
-        if ids:
-            self.columns.load(ids, summaries, row_inputs)
-
-    def _mark_changed_inputs(self) -> None:
-        """Marks restored rows as stale if their domain's policies or timestamp caps have changed.
-
-        Rows in domains that enforce an admission policy are always marked, because they have additional inputs.
-        """
-        columns = self.columns
-        width = len(columns.domain_inputs)
-        pairs, pair_indexes = np.unique(
-            columns.column("domain") * np.int64(width) + columns.column("domain_inputs"),
-            return_inverse=True,
-        )
-        staleness = np.zeros(len(pairs), np.uint8)
-        for index, (domain, code) in enumerate(divmod(pair, width) for pair in pairs.tolist()):
-            stored_inputs = columns.domain_inputs.values[code]
-            current_inputs = self.domain_inputs.get(columns.values["domain"].values[domain])
-            if stored_inputs != current_inputs or current_inputs.has_supply_policy:
-                staleness[index] = (
-                    COMPARE if current_inputs.differs_only_in_policies(stored_inputs) else READ
-                )
-        for level in (COMPARE, READ):
-            columns.mark_stale(staleness[pair_indexes] == level, level)
+    async def _schedule_missing_nodes(self) -> None:
+        """Schedules the initial read of the nodes that have no row."""
+        columns, subjects, missing_subjects = self.columns, self._subjects(), dict[str, None]()
+        while batch := list(islice(subjects, LOOKUP_BATCH)):
+            rows = columns.ids.find_rows([subject.partition("/")[2] for subject in batch])
+            known_subjects = set(columns.subjects(rows.astype(np.int64)))
+            missing_subjects |= {name: None for name in batch if name not in known_subjects}
+            await asyncio.sleep(0)
+        self._unread_subjects, self._unread_count = iter(missing_subjects), len(missing_subjects)
+        columns.reserve(len(columns) + len(missing_subjects))
 
     def _mark_retired(self) -> None:
         """Marks the rows of retired domains as stale, so that their nodes are removed."""
         self.columns.mark_stale(self.columns.in_domains(set(self._state.authority.retired)), READ)
         self._wake_event.set()
 
-    def _spot_check(self, unread_subjects: Container[str]) -> None:
-        """Spot-checks restored rows, in case another Souverix version computed them differently.
-
-        Nodes in `unread_subjects` are skipped, because they may have a leftover row from their previous domain.
-        """
+    def _spot_check(self) -> None:
+        """Spot-checks restored rows, in case another Souverix version computed them differently."""
         current_rows = np.flatnonzero(self.columns.column("stale") == 0)
         sampled_rows = current_rows[:: max(1, len(current_rows) // SPOT_CHECK_ROWS)]
         mismatches = self._read(
-            subject
-            for subject in self.columns.subjects(sampled_rows)
-            if subject not in unread_subjects
+            subject for subject in self.columns.subjects(sampled_rows) if not self.is_dirty(subject)
         )
         if mismatches:
             _log.warning(
@@ -344,36 +301,33 @@ class LiveColumns:
             )
             self.columns.mark_stale(self.columns.column("present"), READ)
 
-    # The `Summaries` protocol, which the store uses.
-
-    format_id = FORMAT_ID
-
-    def count_unsaved(self) -> int:
-        """Returns the number of rows that have not been persisted."""
-        return len(self._absent_subjects) + int(np.count_nonzero(self.columns.column("unsaved")))
-
-    def take_unsaved(self, limit: int) -> Callable[[], Iterator[tuple[str, str, bytes]]]:
-        """Snapshots up to `limit` unsaved rows, and returns a function that serializes them for the store.
-
-        Nodes with records in more than one domain are not persisted; they are read at every startup.
-        """
-        rows = np.flatnonzero(self.columns.column("unsaved"))[:limit]
-        pairs = zip(self.columns.subjects(rows), self.columns.summaries(rows), strict=True)
-        self.columns.mark_saved(rows)
-        absent = list(islice(self._absent_subjects, limit - len(rows)))
-        for subject in absent:
-            del self._absent_subjects[subject]
-        domains_by_subject = self._state.domains_of_subject
-        to_save = []
-        for subject, (summary, row_inputs) in chain(
-            pairs, ((absent_subject, (None, RowInputs())) for absent_subject in absent)
-        ):
-            domains = domains_by_subject.get(subject, ())
-            if len(domains) == 1 and not self.is_dirty(subject):
-                to_save.append((domains[0], subject, summary, row_inputs))
-        return lambda: (
-            (domain, subject, pack(summary, inputs)) for domain, subject, summary, inputs in to_save
+    def has_unsaved_changes(self) -> bool:
+        """Returns whether a checkpoint would save a restart any work, even if there has been no commit."""
+        if self.columns.column("unsaved").any():
+            return self._started
+        has_finished = (
+            not (self.freshness().pending or self._unreadable_subjects)
+            and self._unread_subjects is None
         )
+        return has_finished and self._checkpoint is not None and self._checkpoint.has_pending_nodes
+
+    def collect_changes(self) -> ColumnChanges:
+        """Copies the changes to the checkpoint since the last call. Must be called between commits."""
+        if not self._started:
+            return ColumnChanges()
+        if self._checkpoint is None:
+            self._checkpoint = CheckpointWriter(self.columns, self._get_pending_change)
+            self._checkpoint.record_modified(chain(self._dirty_subjects, self._partial_updates))
+        self._checkpoint.record_modified(self._unreadable_subjects)
+        self._mark_dirty_domains()
+        return self._checkpoint.collect_changes(
+            self._state.next_offset, has_unread_nodes=self._unread_subjects is not None
+        )
+
+    def _get_pending_change(self, subject: str) -> NodeChange | None:
+        if subject in self._dirty_subjects or subject in self._unreadable_subjects:
+            return FULL_READ
+        return self._partial_updates.get(subject)
 
     async def catch_up(self) -> ViewFreshness:
         """Refreshes pending nodes for up to `MAX_WAIT_S`, and returns the resulting freshness.
@@ -394,7 +348,7 @@ class LiveColumns:
     def freshness(self) -> ViewFreshness:
         """Returns the current log offset and the number of pending nodes."""
         self._mark_dirty_domains()
-        stale = int(np.count_nonzero(self.columns.column("stale")))
+        stale = self.columns.count_stale()
         pending_count = (
             len(self._dirty_subjects) + len(self._partial_updates) + self._unread_count + stale
         )
@@ -404,7 +358,7 @@ class LiveColumns:
         """Returns whether any node has never been read, or does not yet reflect a policy or domain change."""
         self.start()
         self._mark_dirty_domains()
-        return self._unread_subjects is not None or bool(self.columns.column("stale").any())
+        return self._unread_subjects is not None or self.columns.count_stale() > 0
 
     def is_dirty(self, subject: str) -> bool:
         """Returns whether a commit has modified a node since it was last read."""
@@ -412,11 +366,13 @@ class LiveColumns:
 
     def read_now(self, subject: str) -> int | None:
         """Refreshes one node immediately and returns its row, or None if it has no row."""
+        self._advance_time()
         self._read([subject])
         return self.columns.ids.find_row(subject.partition("/")[2])
 
     def update_now(self, subjects: Sequence[str]) -> None:
         """Immediately refreshes any of the given nodes that a commit has modified."""
+        self._advance_time()
         self._apply_partial_updates(
             {
                 subject: self._partial_updates[subject]
@@ -501,9 +457,11 @@ class LiveColumns:
             return False
         result = compare_rows(self.columns, self._summariser, rows, self._read, limit)
         self._notify_listeners(result.rows, NodeChange.POLICIES)
-        self._notify_watchers(result.changed)
+        self._notify_watchers(self.columns.subjects(result.changed_rows))
         size = self._compare_batch_size
-        size = size * 2 if result.reads < limit else size // 2
+        size = (
+            size * 2 if result.reads < limit and result.groups < MAX_COMPARE_GROUPS else size // 2
+        )
         self._compare_batch_size = min(max(size, SLICE), MAX_COMPARE_BATCH)
         return True
 
@@ -536,11 +494,11 @@ class LiveColumns:
         except StoreFileCorrupt:
             return StateScan(self._state)  # Skip prefetching, so that only unreadable nodes fail.
 
-    def _notify_watchers(self, changed_subjects: list[str]) -> None:
+    def _notify_watchers(self, changed_subjects: Iterable[str]) -> None:
         """Notifies watchers about nodes whose computed values changed, which can happen without a write to the node."""
-        if changed_subjects:
+        if self._changes.has_computed_listeners and (subjects := list(changed_subjects)):
             drift_aspect = aspect_by_name("drift")  # A synthetic aspect that no event writes.
-            keys = [Key("", subject, drift_aspect) for subject in changed_subjects]
+            keys = [Key("", subject, drift_aspect) for subject in subjects]
             self._changes.publish_recomputed(AppliedCommit(self._state.next_offset - 1, keys))
 
     def _read(self, subjects: Iterable[str]) -> list[str]:
@@ -549,7 +507,7 @@ class LiveColumns:
         if not subjects:
             return []
         state_view = self._scan(subjects)
-        analyzer = DriftAnalyzer(state_view, self._now_ms())
+        analyzer = DriftAnalyzer(state_view, self.domain_inputs.now_ms)
         changed_subjects, rows = [], []
         for subject in subjects:
             self._dirty_subjects.pop(subject, None)
@@ -565,15 +523,14 @@ class LiveColumns:
             except Exception:  # noqa: BLE001 an unreadable node must not block other nodes
                 _log.exception("failed to summarise a node", extra={"subject": subject})
                 self.columns.clear_stale(node_id)
+                self._unreadable_subjects.add(subject)
                 continue
+            self._unreadable_subjects.discard(subject)
             if summary is not None:
                 self.groups.add(node_id, summary.labels)
             if self.columns.put(node_id, summary, row_inputs):
                 changed_subjects.append(subject)
-            if (row := self.columns.ids.find_row(node_id)) is None:
-                self._absent_subjects[subject] = None
-            else:
-                self._absent_subjects.pop(subject, None)
+            if (row := self.columns.ids.find_row(node_id)) is not None:
                 rows.append(row)
         self._notify_listeners(np.array(rows, np.int64), NodeChange.FACTS)
         self._notify_watchers(changed_subjects)
@@ -587,18 +544,16 @@ class LiveColumns:
 
     def _mark_dirty_domains(self) -> None:
         """Marks the rows in every changed domain's subtree as stale."""
+        self._advance_time()
         while self._dirty_domains:
             root, staleness = self._dirty_domains.popitem()
             domains = set(self._state.authority.list_subtree(root)) or {root}
             self.columns.mark_stale(self.columns.in_domains(domains), staleness)
 
-    def _is_any_supply_policy_enforced(self) -> bool:
-        """Returns whether any domain enforces a supply policy, in which case artifacts can affect desired state."""
-        supply_policy = AdmissionPolicy(self._state, self._now_ms())
-        enforce = artifact_pb2.ENFORCEMENT_MODE_ENFORCE
-        return any(
-            supply_policy.mode(domain) == enforce for domain in self._state.authority.records
-        )
+    def _advance_time(self) -> None:
+        """Moves the time at which nodes are read, and marks the rows that an expired artifact verdict affects."""
+        if self.domain_inputs.set_time(self._now_ms()):
+            mark_changed_inputs(self.columns, self.domain_inputs)
 
     def _on_commit(self, applied_commit: AppliedCommit) -> None:
         """Marks the nodes and domains that a commit affects for refresh."""
@@ -609,6 +564,8 @@ class LiveColumns:
         if not self._started:
             self.tree.invalidate()
             return
+        if self._checkpoint is not None:
+            self._checkpoint.record_modified(applied_commit.nodes())
         dirty_subjects, partial_updates = self._dirty_subjects, self._partial_updates
         for subject in applied_commit.nodes(without=_NO_FULL_READ_ASPECTS):
             dirty_subjects[subject] = None
@@ -618,25 +575,18 @@ class LiveColumns:
                     partial_updates[subject] |= change
         if self.stale_offset is None and applied_commit.non_node_keys():
             self.stale_offset = applied_commit.offset
-        release_domains = set()
         for key in applied_commit.non_node_keys():
             subject = key.subject
-            if subject.startswith("policies/") or key.aspect in _POLICY_INPUTS:
+            if subject.startswith(_POLICY_COLLECTIONS) or key.aspect in _POLICY_INPUTS:
                 self.domain_inputs.invalidate()
                 self._dirty_domains.setdefault(key.domain, COMPARE)
-            elif key.aspect in (ADMISSION, AUTHORITY, STREAM_SEALED, SUPPLY_POLICY):
+            elif key.aspect in (ADMISSION, AUTHORITY, STREAM_SEALED):
                 self.domain_inputs.invalidate()
                 self._dirty_domains[key.domain] = READ
             elif key.aspect == RETIREMENT:
                 self._mark_retired()
-            elif subject.startswith(("artifacts/", "releases/")):
-                self.domain_inputs.invalidate()
-                self._dirty_domains.setdefault(key.domain, COMPARE)
-                release_domains.add(key.domain)
             elif key.aspect == EXISTENCE:
                 self._invalidate_tree()
-        if release_domains and self._is_any_supply_policy_enforced():
-            self._dirty_domains.update(dict.fromkeys(release_domains, READ))
         invalidate_trust_after_commit(self.columns, self._state, applied_commit)
         is_urgent = (
             dirty_subjects or self._dirty_domains or applied_commit.find_changed_nodes(LINK_STATE)
@@ -651,81 +601,3 @@ class LiveColumns:
 
 def _wall_ms() -> int:
     return time.time_ns() // 1_000_000
-
-
-class CompareResult(NamedTuple):
-    """The result of `compare_rows`."""
-
-    #: The rows whose drift comparison was refreshed.
-    rows: npt.NDArray[np.int64]
-    #: The nodes ("nodes/{id}") whose rows changed.
-    changed: list[str]
-    #: How many nodes were read.
-    reads: int
-
-
-def compare_rows(
-    columns: NodeColumns,
-    summariser: Summarizer,
-    rows: npt.NDArray[np.int64],
-    read: Callable[[Iterable[str]], list[str]],
-    max_reads: int,
-) -> CompareResult:
-    """Refreshes the drift comparison of the given rows.
-
-    Args:
-        columns: The node table to update.
-        summariser: Provides the comparison cache and the domain inputs.
-        rows: The rows to refresh.
-        read: Reads nodes in full, which also fills the cache, and returns the subjects that changed.
-        max_reads: The maximum number of nodes to read. Rows that would need further reads remain stale.
-    """
-    changed_subjects: list[str] = []
-    results, members, domain_inputs = [], [], []
-    read_count = 0
-    for (cache_key, code), group in _group_by_cache_key(
-        columns, summariser.domain_inputs, rows
-    ).items():
-        comparison = summariser.comparisons.get(cache_key)
-        if comparison is None and read_count < max_reads:
-            read_count += 1
-            changed_subjects += read(columns.subjects(np.array(group[:1])))
-            comparison = summariser.comparisons.get(cache_key)
-            if comparison is None:
-                columns.mark_for_read(np.array(group[1:], np.int64))
-        if comparison is not None:
-            results.append(comparison)
-            members.append(group)
-            domain_inputs.append(code)
-    compared_rows = np.array([row for group in members for row in group], np.int64)
-    if results:
-        result_indexes = np.repeat(np.arange(len(results)), [len(group) for group in members])
-        codes = np.array(domain_inputs, np.int32)[result_indexes]
-        changed_subjects += columns.subjects(
-            columns.put_comparisons(compared_rows, result_indexes, results, codes)
-        )
-    return CompareResult(compared_rows, changed_subjects, read_count)
-
-
-def _group_by_cache_key(
-    columns: NodeColumns, inputs_cache: DomainInputsCache, rows: npt.NDArray[np.int64]
-) -> dict[tuple[DriftCacheKey, int], list[int]]:
-    """Groups rows by drift cache key and by the interned code of their domain inputs."""
-    domains, tags = columns.values["domain"].values, columns.values["tags"].values
-    domain_inputs = {
-        domain: (
-            current_inputs := inputs_cache.get(domains[domain]),
-            columns.domain_inputs.code(current_inputs),
-        )
-        for domain in np.unique(columns.column("domain", rows)).tolist()
-    }
-    groups: dict[tuple[DriftCacheKey, int], list[int]] = {}
-    for row, domain, inputs, tags_code in zip(
-        rows.tolist(),
-        *(columns.column(name, rows).tolist() for name in ("domain", "inputs", "tags")),
-        strict=True,
-    ):
-        current_inputs, code = domain_inputs[domain]
-        key = inputs_cache.cache_key(current_inputs, inputs, tags[tags_code]), code
-        groups.setdefault(key, []).append(row)
-    return groups

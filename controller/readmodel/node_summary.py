@@ -230,9 +230,8 @@ class NodeSummary(NamedTuple):
     attested_until_ms: Annotated[
         Int64, Field("trust.runtime_attestation.expire_time", "attested_until")
     ] = NEVER
-    #: When the drift may next change without a commit, or `sys.maxsize` for never. Few nodes have such a time, so it is
-    #: not stored as a column.
-    valid_until_ms: int = sys.maxsize
+    #: When the drift may next change without a commit, or `sys.maxsize` for never.
+    valid_until_ms: Int64 = sys.maxsize
     #: Serial numbers are unique, so they are hashed rather than interned.
     serial_hash: Annotated[
         Int64, Field("spec.hardware.serial", "hardware.serial", compared_as=FieldType.HASHED)
@@ -283,9 +282,7 @@ class NodeSummary(NamedTuple):
     steps: bytes = b""
 
 
-COLUMNS: Final = [
-    column for column in parse_column_specs(NodeSummary) if column.name != "valid_until_ms"
-]
+COLUMNS: Final = parse_column_specs(NodeSummary)
 
 
 def hash_text(text: str) -> int:

@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 
 from controller.readmodel.columns import Column, NodeColumns
-from controller.readmodel.totals import DISTRIBUTIONS, ENUMS, EVIDENCE_FIELDS, SUMMED, Totals
+from controller.readmodel.totals import COUNTED_FIELDS, Totals
 
 #: Number of rows to count before yielding to other tasks. A slice takes a few milliseconds.
 ROWS_PER_SLICE = 4096
@@ -38,10 +38,9 @@ async def build_subset(columns: NodeColumns, mask: npt.NDArray[np.bool_]) -> Nod
     """Builds a subset of the nodes that `mask` selects, and computes its totals."""
     rows, totals = np.flatnonzero(mask), Totals()
     interned = {name: interner.values for name, interner in columns.values.items()}
-    names = {*ENUMS, *SUMMED, *DISTRIBUTIONS, *EVIDENCE_FIELDS}
     for start in range(0, len(rows), ROWS_PER_SLICE):
         part = rows[start : start + ROWS_PER_SLICE]
-        values = {name: columns.column(name, part) for name in names}
+        values = {name: columns.column(name, part) for name in COUNTED_FIELDS}
         totals.count_many(columns.column("domain", part), values, interned, 1, count_nodes=True)
         await asyncio.sleep(0)
     return NodeSubset(columns, rows, totals)

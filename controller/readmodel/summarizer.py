@@ -43,16 +43,15 @@ class Summarizer:
 
         def compare(bodies: Bodies, limit_results: LimitResults) -> tuple[DriftComparison, int]:
             nonlocal inputs
-            if not domain_inputs.has_supply_policy:
-                inputs = digest_node_inputs(
-                    located_node.placement.domain,
-                    located_node.subject,
-                    bodies,
-                    limit_results,
-                    lambda: analyzer.assignments(located_node.placement.domain).read_node(
-                        located_node.subject
-                    ),
-                )
+            inputs = digest_node_inputs(
+                located_node.placement.domain,
+                located_node.subject,
+                bodies,
+                limit_results,
+                lambda: analyzer.assignments(located_node.placement.domain).read_node(
+                    located_node.subject
+                ),
+            )
             spec = bodies.get(NODE_SPEC)
             cache_key = self.domain_inputs.cache_key(
                 domain_inputs, inputs, sorted(set(spec.tags)) if spec is not None else ()

@@ -53,6 +53,9 @@ DISTRIBUTIONS = (
 EVIDENCE_FIELDS = frozenset({*REPORTED_STATUSES, "unchanged_until_ms"})
 _CONFIRMED_TOTALS = {status: f"confirmed_{status}" for status in REPORTED_STATUSES}
 
+#: All fields that the totals depend on.
+COUNTED_FIELDS = frozenset({*ENUMS, *SUMMED, *DISTRIBUTIONS, *EVIDENCE_FIELDS})
+
 #: Minimum number of domains for which group counters are cached. Smaller groups are cheap to sum.
 MIN_GROUP_SIZE = 4
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 
 import numpy as np
 
@@ -72,14 +72,6 @@ def compute_trust_scores(concerns: Column) -> Column:
     return _map_distinct(compute_trust_score, concerns, float)
 
 
-def invalidate_trust_after_restore(columns: NodeColumns, state: FederationState) -> None:
-    """Marks restored rows as stale if they may predate a revocation or a change to the trusted TPMs or
-    manufacturers.
-    """
-    _mark_revoked(columns, state, state.iter_subjects_in_all_domains("revocations"))
-    columns.mark_stale(columns.column("key_storage") > KEY_STORAGE_FILES, READ)
-
-
 def invalidate_trust_after_commit(
     columns: NodeColumns, state: FederationState, applied_commit: AppliedCommit
 ) -> None:
@@ -90,7 +82,7 @@ def invalidate_trust_after_commit(
     for domain, subject, aspect in applied_commit.non_node_keys():
         collection = subject.partition("/")[0]
         if aspect == REVOCATION:
-            _mark_revoked(columns, state, [(domain, subject)])
+            _mark_revoked(columns, state, domain, subject)
         elif collection in (ENTRIES, MANUFACTURERS) or (
             # Deleting a domain also removes its TPM allowlist.
             (collection, aspect) == ("domains", EXISTENCE)
@@ -104,24 +96,16 @@ def invalidate_trust_after_commit(
         columns.mark_stale(in_site & (columns.column("key_storage") > KEY_STORAGE_FILES), READ)
 
 
-def _mark_revoked(
-    columns: NodeColumns, state: FederationState, revocations: Iterable[tuple[str, str]]
-) -> None:
-    """Marks the rows that revocations may affect as stale. Each revocation is a (domain, subject) pair."""
-    domains = set()
-    for domain, subject in revocations:
-        for principal in revoked_principals(state, domain, subject):
-            kind, _, name = principal.partition(":")
-            if not kind:
-                domains.add(domain)
-            elif (
-                kind in (Kind.NODE, Kind.RELAY) and (row := columns.ids.find_row(name)) is not None
-            ):
-                columns.column("stale")[row] = READ
-    if domains:
-        issuers = columns.values["issuer"].values
-        is_affected = np.array([issuer.partition("/")[0] in domains for issuer in issuers])
-        columns.mark_stale(is_affected[columns.column("issuer")], READ)
+def _mark_revoked(columns: NodeColumns, state: FederationState, domain: str, subject: str) -> None:
+    """Marks the rows that a revocation may affect as stale."""
+    for principal in revoked_principals(state, domain, subject):
+        kind, _, name = principal.partition(":")
+        if not kind:
+            issuers = columns.values["issuer"].values
+            is_affected = np.array([issuer.partition("/")[0] == domain for issuer in issuers])
+            columns.mark_stale(is_affected[columns.column("issuer")], READ)
+        elif kind in (Kind.NODE, Kind.RELAY) and (row := columns.ids.find_row(name)) is not None:
+            columns.mark_for_read(np.array([row]))
 
 
 def _map_distinct(function: Callable[[int], float], column: Column, result_type: type) -> Column:

@@ -160,7 +160,7 @@ class Replica:
         self.store = Store(config.controller.data_dir / "store.sqlite", self.state, self.histories)
         #: A columnar index of all nodes for listing, filtering and counting, derived from the log.
         self.nodes = LiveColumns(self.state, self.changes)
-        self.store.register_summaries(self.nodes)
+        self.store.register_columns(self.nodes)
         self._forwarder = forwarder
         self.durability = DurabilityTracker()
         self.log = log
@@ -394,7 +394,7 @@ class Replica:
             self.continuity.applied_head = Head(
                 snapshot.next_offset, snapshot.log_hash, self.log_nonce
             )
-            await self.nodes.restore(self.store.summaries())
+            await self.nodes.restore(self.store)
         await self._replay()
         if not self.state.validity.is_final:
             raise RebuildRequired(self.state.validity.invalidations_to_preload())

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from controller.fleet.twin.component_views import get_component_version
-from controller.readmodel.store.compression import Compression
-from controller.readmodel.stored_summary import unpack
+from controller.readmodel.column_checkpoint import load_checkpoint
+from controller.readmodel.store.column_parts import read_column_parts
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, drift_pb2, lifecycle_pb2, node_pb2
 from souverix.versions import read_version
@@ -152,14 +152,13 @@ def _parse(row: tuple[Any, ...]) -> None:
 def _rows(store: Path, tags: list[tuple[str, str]]) -> Iterator[tuple[Any, ...]]:
     held = sqlite3.connect(f"file:{store}?mode=ro", uri=True)
     try:
-        meta = dict(held.execute("SELECT name, value FROM meta"))
-        decompress = Compression(meta.get("summaries_dictionary", b"")).unpack
-        for domain, subject, data in held.execute(
-            "SELECT name, subjects.subject, data FROM summaries_pointers AS pointers"
-            " JOIN summaries_entries AS entries ON entries.id = entry JOIN subjects ON subjects.id = pointers.owner"
-            " JOIN domains ON domains.id = subjects.domain"
-        ):
-            node, (summary, _) = subject.removeprefix("nodes/"), unpack(domain, decompress(data))
+        saved = load_checkpoint(read_column_parts(held))
+        if saved is None:
+            raise ValueError(f"{store} has no checkpoint of the read model")
+        for row in range(len(saved.columns)):
+            if (summary := saved.columns.summary(row)) is None:
+                continue
+            node, domain = saved.columns.ids.get_id(row), summary.domain
             tags += ((tag, node) for tag in summary.tags)
             version = read_version(get_component_version(summary.release[0]))
             release = version.release if version is not None else (0, 0, 0)

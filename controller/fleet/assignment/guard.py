@@ -78,7 +78,8 @@ def why_version_unverified(
     """Returns an explanation if the supply policy of `domain` blocks a version, or else an empty string."""
     if supply_policy.admits(domain, version, component):
         return ""
-    return f"domain {domain} requires a verified artifact, and {component} {version} has none"
+    owner = supply_policy.find_enforcing_domain(domain)
+    return f"domain {owner} requires a verified artifact, and {component} {version} has none"
 
 
 def why_version_blocked(

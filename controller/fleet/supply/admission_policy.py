@@ -174,6 +174,11 @@ class AdmissionPolicy:
         """Returns a domain's effective `EnforcementMode`."""
         return self._policy(domain).enforcement
 
+    def find_enforcing_domain(self, domain: str) -> str:
+        """Returns the first domain from the root down to `domain` that enforces its policy, or "" if none does."""
+        enforce = artifact_pb2.ENFORCEMENT_MODE_ENFORCE
+        return next((owner for owner in self.index.path(domain) if self.mode(owner) == enforce), "")
+
     def admits(self, domain: str, version: str, component: str) -> bool:
         """Returns whether a component version may be deployed in a domain."""
         if not version or self.mode(domain) != artifact_pb2.ENFORCEMENT_MODE_ENFORCE:

@@ -30,7 +30,7 @@ _TERMS = {
     "parts": f"{{row}}.checksum * ({{row}}.name NOT GLOB '{INDEX_PAGE_PREFIX}*')",
     "subjects": "{row}.pinned + {row}.key_checksum + {row}.aspects_checksum + {row}.history_checksum",
     "reports_pointers": _POINTER_TERM,
-    "summaries_pointers": _POINTER_TERM,
+    "column_parts": "{row}.checksum",
 }
 
 TOTALS_SCHEMA = (
@@ -50,11 +50,11 @@ def track_totals(connection: sqlite3.Connection) -> None:
 
 
 def verify_subject_totals(connection: sqlite3.Connection) -> None:
-    """Raises `CorruptStore` if a subject, report or summary is missing or outdated. The scans run inside SQLite."""
-    for table in ("subjects", "reports_pointers", "summaries_pointers"):
+    """Raises `CorruptStore` if a subject, report or column part is missing or outdated. The scans run inside SQLite."""
+    for table in ("subjects", "reports_pointers", "column_parts"):
         term = _TERMS[table].format(row=table)
         [(total,)] = connection.execute(f"SELECT ifnull(sum({term}), 0) FROM {table}")  # noqa: S608 constants
-        _verify_total(connection, table, total)
+        verify_total(connection, table, total)
 
 
 def verify_named_rows(
@@ -64,7 +64,7 @@ def verify_named_rows(
     values, checksums = {}, {}
     for name, checksum, value in rows:
         values[name], checksums[name] = verify(name, value, name_seed(name), checksum), checksum
-    _verify_total(connection, table, sum(checksums.values()))
+    verify_total(connection, table, sum(checksums.values()))
     return values
 
 
@@ -83,7 +83,8 @@ def put_meta(connection: sqlite3.Connection, name: str, value: bytes) -> None:
     )
 
 
-def _verify_total(connection: sqlite3.Connection, table: str, total: int) -> None:
+def verify_total(connection: sqlite3.Connection, table: str, total: int) -> None:
+    """Raises `CorruptStore` unless `total` is the recorded sum over a table's rows."""
     if connection.execute(f"SELECT {table} FROM totals").fetchall() != [(total,)]:  # noqa: S608 constants
         raise CorruptStore(f"table {table} has missing or outdated rows")
 

@@ -2,12 +2,12 @@
 
 Only point reads may run on the event loop. Everything else must run on a worker thread.
 
-There is one row per domain and subject. A batch's changes, its log offset and the replication core's checkpoint are
-written in one transaction, so the file is consistent after a crash. With `synchronous = NORMAL`, a power failure can
-lose the latest batches, but never part of a batch. Lost batches are replayed from the event log.
+There is one row per domain and subject. A batch's changes, its log offset and the checkpoints of the replication core
+and the read model are written in one transaction, so the file is consistent after a crash. With `synchronous = NORMAL`,
+a power failure can lose the latest batches, but never part of a batch. Lost batches are replayed from the event log.
 
-A report changes only a node's actual state and its summary. Both are stored in ring tables, so that a report does not
-rewrite the page that contains the node's row.
+A report changes only a node's actual state. That is stored in a ring table, so that a report does not rewrite the page
+that contains the node's row.
 
 Every read verifies checksums (see `checksums`), and raises one of `CORRUPTION_ERRORS` if the file is damaged.
 """
@@ -26,7 +26,7 @@ from zlib import crc32
 from controller.eventlog.disk import has_schema, is_unwritable_error
 from controller.fleet.node_flags import compute_flags
 from controller.fleet.twin.history import Transitions, trim_transitions
-from controller.readmodel.store import checksums
+from controller.readmodel.store import checksums, column_parts
 from controller.readmodel.store.checksums import name_seed, read_meta, subject_seed
 from controller.readmodel.store.compression import ColumnCodec, Compression
 from controller.readmodel.store.connections import ROWS_PER_STATEMENT, StoreConnections
@@ -45,7 +45,7 @@ from federation.storage.stored_writes import (
 )
 
 #: Version of the schema, including the encoding of its blobs and flags.
-SCHEMA_VERSION = 10
+SCHEMA_VERSION = 11
 
 #: Subject kinds that can be evicted from memory, because there may be a million of them.
 EVICTABLE_KINDS = frozenset({"nodes"})
@@ -130,9 +130,6 @@ class LogPosition(NamedTuple):
 #: A subject to be written: domain, subject, and its current aspects.
 SubjectRow = tuple[str, str, Aspects]
 
-#: Yields summaries to be written: domain, subject, summary. Called by the worker thread.
-SummaryProducer = Callable[[], Iterator[tuple[str, str, bytes]]]
-
 
 class StoreBatch(NamedTuple):
     """The contents of one transaction."""
@@ -141,8 +138,7 @@ class StoreBatch(NamedTuple):
     rows: Sequence[SubjectRow]
     histories: Transitions
     parts: CheckpointDelta
-    #: Summaries that reflect the state after `rows` are written.
-    summaries: SummaryProducer
+    columns: column_parts.ColumnChanges
     #: The number of subjects in the state. The file can have more only if a damaged index has caused a duplicate.
     subject_count: int
     #: The new reports of stored subjects that are otherwise unchanged, by (domain, subject).
@@ -255,11 +251,10 @@ class StoreFile:
         self._connections = StoreConnections(path)
         self._codec = ColumnCodec("dictionary")
         self._reports = RingTable("reports", self._connections)
-        self._summaries = RingTable("summaries", self._connections)
         self._domains: dict[str, int] = {}
         self._decoder = EventDecoder()
         self._schema = (
-            _SCHEMA + checksums.TOTALS_SCHEMA + self._reports.schema + self._summaries.schema
+            _SCHEMA + checksums.TOTALS_SCHEMA + self._reports.schema + column_parts.SCHEMA
         )
         #: Subjects are never deleted, so their row IDs run from 1 to this number.
         self._subject_count = 0
@@ -403,15 +398,9 @@ class StoreFile:
             after_id = page.ids[-1]
         return []
 
-    def summaries(self, after_id: int, limit: int) -> list[tuple[int, str, str, bytes | None]]:
-        """Returns a page of (row ID, domain, subject, summary). A missing summary is None."""
-        if (page := self._read_page(_RING_VALUE, after_id, limit, self._summaries.join)) is None:
-            return []
-        values, value_checksums = page.columns
-        checksums.verify_column("summaries", values, page.seeds, value_checksums)
-        unpack = self._summaries.codec.writer.unpack
-        summaries = [unpack(value) if value else None for value in values]
-        return list(zip(page.ids, page.domains, page.subjects, summaries, strict=True))
+    def read_column_parts(self) -> Iterator[tuple[str, bytes]]:
+        """Yields the name and data of each part of the read model's checkpoint, sorted by name."""
+        return column_parts.read_column_parts(self._connections.writer)
 
     def _read_page(
         self, columns: str, after_id: int, limit: int, join: str = ""
@@ -447,8 +436,9 @@ class StoreFile:
             checksums.verify_column("subjects", aspects, seeds, aspects_checksums)
             for values, value_checksums in zip(others[::2], others[1::2], strict=True):
                 checksums.verify_column("subjects", values, page.seeds, value_checksums)
-            self.summaries(after_id, page_rows)
             after_id = page.ids[-1]
+            yield True
+        for _ in column_parts.iter_verified_parts(self._connections.writer):
             yield True
         name = INDEX_PAGE_PREFIX
         while rows := self._connections.writer.execute(
@@ -458,15 +448,6 @@ class StoreFile:
             for name, checksum, data in rows:
                 checksums.verify(name, data, name_seed(name), checksum)
             yield True
-
-    def set_summary_format(self, format_id: str) -> None:
-        """Deletes all summaries that were stored in another format."""
-        connection = self._connections.writer
-        if read_meta(connection).get("summaries") != format_id.encode():
-            self._begin()
-            self._summaries.clear()
-            self._put_meta(summaries=format_id.encode())
-            connection.execute("COMMIT")
 
     # Writing.
 
@@ -482,12 +463,7 @@ class StoreFile:
             subject_count = self._count_subjects()
             if not self._subject_count <= subject_count <= batch.subject_count:
                 raise CorruptStore("table subjects has missing or duplicate rows")
-            self._summaries.put(
-                [
-                    (self._get_or_add_domain(domain), subject, subject_seed(domain, subject), data)
-                    for domain, subject, data in batch.summaries()
-                ]
-            )
+            column_parts.write_column_parts(connection, batch.columns)
             histories = (
                 self._merge_history(*history_key, new_writes)
                 for history_key, new_writes in batch.histories.items()
@@ -525,7 +501,7 @@ class StoreFile:
         return int(count)
 
     def _put_subjects(self, subjects: Sequence[_EncodedSubject]) -> None:
-        """Writes the subjects with their reports, and drops their outdated summaries."""
+        """Writes the subjects with their reports."""
         self._codec.train(self._connections.writer, (row.aspects for row in subjects))
         pack = self._codec.writer.pack
         rows = {(self._get_or_add_domain(row.domain), row.subject): row for row in subjects}
@@ -535,7 +511,6 @@ class StoreFile:
         )
         self._reports.drop(key for key, row in rows.items() if not row.report)
         self._reports.put([(*key, row.seed, row.report) for key, row in rows.items() if row.report])
-        self._summaries.drop(rows)
 
     def _put_reports(self, reports: Mapping[tuple[str, str], Write]) -> None:
         """Replaces the reports of stored subjects, without rewriting their rows."""
@@ -545,7 +520,6 @@ class StoreFile:
         ]
         if self._reports.put(values) != len(values):
             raise CorruptStore("table subjects has missing rows")
-        self._summaries.drop(value[:2] for value in values)
 
     def _merge_history(
         self, domain: str, subject: str, new_writes: Sequence[Write]
@@ -608,6 +582,6 @@ class StoreFile:
         connection = self._connections.writer
         meta = read_meta(connection)
         self._domains = dict(connection.execute("SELECT name, id FROM domains"))
-        for codec in (self._codec, self._reports.codec, self._summaries.codec):
+        for codec in (self._codec, self._reports.codec):
             codec.load(meta)
         return meta

@@ -104,11 +104,6 @@ class RingTable:
         """Removes the values of the given (domain row ID, subject) pairs."""
         self._connections.write_rows(_DROP_POINTERS.format(name=self._name), subjects)
 
-    def clear(self) -> None:
-        """Removes all values."""
-        self._execute("DELETE FROM {name}_pointers")
-        self._execute("DELETE FROM {name}_entries")
-
     def _execute(self, statement: str, *parameters: int) -> list[tuple[int, ...]]:
         return self._connections.writer.execute(
             statement.format(name=self._name), parameters

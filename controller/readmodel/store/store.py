@@ -28,6 +28,7 @@ from controller.eventlog.errors import HashUnknown
 from controller.fleet.node_flags import may_change_flags
 from controller.fleet.twin.history import Histories
 from controller.readmodel.store.checksums import CORRUPTION_ERRORS
+from controller.readmodel.store.column_parts import ColumnChanges
 from controller.readmodel.store.connections import StoreFileCorrupt
 from controller.readmodel.store.file import (
     EVICTABLE_KINDS,
@@ -61,10 +62,6 @@ WRITE_INTERVAL_S = 5.0
 #: Number of changed subjects that triggers an early write. Collecting such a batch blocks the event loop for 5 to 8 ms.
 BATCH_SUBJECTS = 5_000
 
-#: Maximum number of summaries per batch. If more are pending, the next batch follows immediately. Copying this many
-#: blocks the event loop for about 4 ms.
-BATCH_SUMMARIES = 2_000
-
 #: Log replay pauses while more subjects than this are unwritten. Each uses about 5 KB of memory.
 MAX_CHANGED_SUBJECTS = 20_000
 
@@ -77,7 +74,7 @@ MAX_CACHED_INDEX_PAGES = 1_024
 #: Page size for startup and full scans. Reading a page takes about 10 ms.
 PAGE_ROWS = 5_000
 
-#: Maximum time spent writing summaries at shutdown. Unsaved summaries are recomputed at the next startup.
+#: Maximum time spent writing columns at shutdown. Unsaved drift comparisons are recomputed at the next startup.
 MAX_CLOSE_S = 5.0
 
 #: Pause after a failed write, for instance because the disk is full.
@@ -100,21 +97,14 @@ class Fold(Protocol):
         """Restores the fold from its serialized form. Raises `DecodeError`, with no effect, if the data is corrupt."""
 
 
-class Summaries(Protocol):
-    """A read model whose per-subject summaries are persisted, so that they need not be recomputed at startup."""
+class ColumnSource(Protocol):
+    """A read model whose columns are checkpointed with the state, so that they need not be recomputed at startup."""
 
-    #: Name of the format. Stored summaries in another format are deleted.
-    format_id: str
+    def has_unsaved_changes(self) -> bool:
+        """Returns whether a batch should be written even if there has been no commit."""
 
-    def count_unsaved(self) -> int:
-        """Returns the number of summaries that have not been persisted."""
-
-    def take_unsaved(self, limit: int) -> Callable[[], Iterator[tuple[str, str, bytes]]]:
-        """Snapshots up to `limit` unsaved summaries. Must be called between commits.
-
-        Returns a function for the worker thread, which yields (domain, subject, data). Subjects that have changed since
-        their summary was computed are omitted.
-        """
+    def collect_changes(self) -> ColumnChanges:
+        """Copies the changes since the last call. Called between commits, once for every batch."""
 
 
 class Store:
@@ -154,15 +144,15 @@ class Store:
         self._write_finished = asyncio.Event()
         self._closing = False
         self._task: asyncio.Task[None] | None = None
-        self._summaries: Summaries | None = None
+        self._column_source: ColumnSource | None = None
 
     def register_fold(self, name: str, fold: Fold) -> None:
         """Registers derived state (a `Fold`) to persist with each checkpoint. Call this before `open`."""
         self._folds[name] = fold
 
-    def register_summaries(self, summaries: Summaries) -> None:
-        """Registers the read model whose summaries are persisted. Call this before `open`."""
-        self._summaries = summaries
+    def register_columns(self, source: ColumnSource) -> None:
+        """Registers the read model whose columns are checkpointed. Call this before `open`."""
+        self._column_source = source
 
     @property
     def durable_to(self) -> int:
@@ -209,9 +199,6 @@ class Store:
         if rebuild_reason:
             await self._run_in_thread(lambda: self._file.recreate(provenance))
             position = None
-        if self._summaries is not None:
-            form = self._summaries.format_id
-            await self._run_checked(lambda: self._file.set_summary_format(form))
         self._state.table.attach(self)
         self._histories.attach(self.transitions)
         if position is not None:
@@ -361,10 +348,9 @@ class Store:
 
     # Full scans.
 
-    async def summaries(self) -> AsyncIterator[list[tuple[str, str, bytes | None]]]:
-        """Yields pages of stored (domain, subject, summary). Used at startup, before the log is replayed."""
-        async for page in self._pages(self._file.summaries):
-            yield page
+    async def read_columns(self, load: Callable[[Iterator[tuple[str, bytes]]], T]) -> T:
+        """Passes the parts of the read model's checkpoint to `load` on the worker thread. Raises `StoreFileCorrupt`."""
+        return await self._run_checked(lambda: load(self._file.read_column_parts()))
 
     async def links(self) -> AsyncIterator[list[tuple[str, str, bytes | None]]]:
         """Yields pages of (domain, subject, link event) in the file. Later changes must be read from memory."""
@@ -402,9 +388,6 @@ class Store:
             self._wake_event.clear()
             if self._is_caught_up():
                 continue
-            # Check before writing, so that summaries that change during the write wait for the next interval.
-            if self._count_unsaved() > BATCH_SUMMARIES:
-                self._wake_event.set()
             if not await self._write(self._collect_batch()):
                 return
             self._write_finished.set()
@@ -415,10 +398,9 @@ class Store:
 
     def _is_caught_up(self) -> bool:
         """Returns whether there is nothing to write."""
-        return self._position.next_offset == self._written_offset and not self._count_unsaved()
-
-    def _count_unsaved(self) -> int:
-        return self._summaries.count_unsaved() if self._summaries is not None else 0
+        return self._position.next_offset == self._written_offset and not (
+            self._column_source and self._column_source.has_unsaved_changes()
+        )
 
     def _collect_batch(self) -> StoreBatch:
         table = self._state.table
@@ -434,14 +416,12 @@ class Store:
             data = fold.serialize()
             if data != self._fold_parts.get(name):
                 self._fold_parts[name] = parts.put[f"{FOLD}/{name}"] = data
-        source = self._summaries
-        summaries = source.take_unsaved(BATCH_SUMMARIES) if source is not None else lambda: iter(())
         return StoreBatch(
             self._position,
             rows,
             self._histories.take_unsaved(),
             parts,
-            summaries,
+            self._column_source.collect_changes() if self._column_source else ColumnChanges(),
             self._count_subjects(),
             dict(self._unsaved_reports),
         )
@@ -470,6 +450,8 @@ class Store:
                 return False
         self._is_disk_failing = False
         self._written_offset = batch.position.next_offset
+        if batch.columns.has_more:
+            self._wake_event.set()
         self._in_flight_subjects = frozenset()
         for subject_key, report in batch.reports.items():
             if self._unsaved_reports.get(subject_key) is report:

@@ -6,12 +6,14 @@ from collections import Counter
 from typing import Any
 
 from controller.fleet.connectivity.spectrum import Mode
+from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.history import Histories
 from controller.fleet.twin.last_known import REPORTED_STATUSES
+from controller.fleet.twin.node import find_node
 from controller.readmodel.changes import Changes
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.live_columns import LiveColumns
-from controller.readmodel.node_summary import NodeSummary
+from controller.readmodel.node_summary import NodeSummary, summarize_node
 from controller.readmodel.totals import DISTRIBUTIONS, ENUMS, SUMMED
 from tests.federation_fixture import MemoryController
 from tests.unit.controller.readmodel.fleets import DOMAINS
@@ -44,6 +46,16 @@ class Follower:
 
 def contents(columns: NodeColumns) -> dict[str, NodeSummary | None]:
     return {columns.ids.get_id(row): columns.summary(row) for row in columns.rows()}
+
+
+def summarize_uncached(controller: MemoryController) -> dict[str, NodeSummary | None]:
+    """Returns the `contents` that result from comparing every node on its own."""
+    state, columns = controller.state, NodeColumns()
+    analyzer = DriftAnalyzer(state, controller.now_ms)
+    for _, subject in state.iter_subjects_in_all_domains("nodes"):
+        if located_node := find_node(state, subject):
+            columns.put(subject.partition("/")[2], summarize_node(state, analyzer, located_node))
+    return contents(columns)
 
 
 def check_totals(columns: NodeColumns) -> None:

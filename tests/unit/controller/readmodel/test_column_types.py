@@ -7,10 +7,8 @@ import pytest
 
 from controller.readmodel.column_types import ColumnSpec
 from controller.readmodel.columns import NodeColumns
-from controller.readmodel.drift_cache import RowInputs
 from controller.readmodel.fields import BY_NAME, FIELDS
 from controller.readmodel.node_summary import COLUMNS, NodeSummary
-from controller.readmodel.stored_summary import pack, unpack
 from souverix.cli.output.reported_columns import reported_columns
 
 INTEGERS = [c for c in COLUMNS if c.number and np.issubdtype(c.number.dtype, np.integer)]
@@ -25,12 +23,6 @@ def test_out_of_range_number_is_clamped_and_enum_becomes_unspecified(
     for value, clamped in ((2**70, limits.max), (-(2**70), limits.min)):
         columns.put("n1", NodeSummary("d")._replace(**{column.name: value}))  # type: ignore[arg-type]
         assert columns.column(column.name)[0] == (0 if column.number.is_enum else clamped)
-
-
-@pytest.mark.parametrize("column", INTEGERS, ids=lambda column: column.name)
-def test_zero_is_not_stored_as_unset(column: ColumnSpec) -> None:
-    summary = NodeSummary("d")._replace(**{column.name: 0})  # type: ignore[arg-type]
-    assert unpack("d", pack(summary, RowInputs())) == (summary, RowInputs())
 
 
 def test_no_two_fields_share_a_name() -> None:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import shutil
+import sqlite3
 import sys
+from contextlib import closing
 from pathlib import Path
 from random import Random
 from unittest.mock import patch
 
-import numpy as np
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
@@ -19,15 +20,14 @@ from controller.eventlog.port import EMPTY_HASH, hash_after
 from controller.fleet.revisions.edits import write_policy
 from controller.fleet.revocation.nodes import build_node_revocation
 from controller.fleet.twin.history import Histories
-from controller.readmodel import live_columns
+from controller.readmodel import column_checkpoint, live_columns
 from controller.readmodel.changes import Changes
-from controller.readmodel.columns import READ
-from controller.readmodel.drift_cache import DomainInputs, RowInputs
+from controller.readmodel.columns import READ, RowBlock
 from controller.readmodel.live_columns import LiveColumns
-from controller.readmodel.node_summary import NodeSummary
+from controller.readmodel.row_blocks import encode_block
 from controller.readmodel.store import store
+from controller.readmodel.store.connections import StoreFileCorrupt
 from controller.readmodel.store.store import Store
-from controller.readmodel.stored_summary import pack, unpack
 from federation.events.identifiers import Lane, Origin
 from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2, facts_pb2
@@ -36,9 +36,10 @@ from souverix.v1 import policy_pb2
 from tests.components import app
 from tests.examples import examples
 from tests.federation_fixture import ROOT, MemoryController
-from tests.unit.controller.readmodel.column_checks import check_totals, contents
+from tests.unit.controller.readmodel.column_checks import check_totals, contents, summarize_uncached
 from tests.unit.controller.readmodel.fleets import RandomFleet
 from tests.unit.controller.readmodel.reporting_fleets import ReportingFleet
+from tests.unit.controller.readmodel.supply_fleets import SupplyFleet, enforce_supply_policy
 
 
 class Life:
@@ -55,7 +56,7 @@ class Life:
         self._histories = histories
         self.live = LiveColumns(self.state, self.changes, lambda: controller.now_ms)
         self.store = Store(path, self.state, histories, max_hot_subjects=3)
-        self.store.register_summaries(self.live)
+        self.store.register_columns(self.live)
         self._hashes = [EMPTY_HASH]
 
     async def hash_before(self, offset: int) -> bytes:
@@ -69,7 +70,7 @@ class Life:
     async def begin(self) -> None:
         """As a replica does: the store, what it holds of rows, the tail."""
         if await self.store.open(b"n" * 16, self.hash_before) is not None:
-            await self.live.restore(self.store.summaries())
+            await self.live.restore(self.store)
         self.follow()
         self.live.start()
 
@@ -102,8 +103,9 @@ class Life:
         """Ends as a process that is killed; a file with what was written last."""
         left = self._path.parent / "left"
         left.mkdir()
-        for file in self._path.parent.glob(f"{self._path.name}*"):
-            shutil.copy(file, left)
+        files = list(self._path.parent.glob(f"{self._path.name}*"))
+        # On the store's thread, because a copy that overlaps a write is not a state that a crash could leave.
+        await self.store.read_columns(lambda _: [shutil.copy(file, left) for file in files])
         await self.store.close()
         return left / self._path.name
 
@@ -118,14 +120,24 @@ def made_anew(controller: MemoryController) -> LiveColumns:
 
 
 @examples(percent=40)
-@given(seed=st.integers(0, 100_000), fleet_type=st.sampled_from([RandomFleet, ReportingFleet]))
+@given(
+    seed=st.integers(0, 100_000),
+    fleet_type=st.sampled_from([RandomFleet, ReportingFleet, SupplyFleet]),
+)
 # A node that was found not to exist came into being before that was stored.
 @example(seed=4588, fleet_type=RandomFleet)
 def test_restored_columns_match_a_rebuild_from_the_log(
     tmp_path_factory: pytest.TempPathFactory, seed: int, fleet_type: type[RandomFleet]
 ) -> None:
     path = tmp_path_factory.mktemp("store") / "store.sqlite"
-    with patch.object(logging.getLogger(live_columns.__name__), "warning") as warning:
+    small_sizes = patch.multiple(
+        column_checkpoint, PAGE_ROWS=6, MIN_DELTA_ROWS=1, MAX_COMPARED_ROWS=1, PENDING_CHECKS=1
+    )
+    with (
+        small_sizes,
+        patch.object(logging.getLogger(live_columns.__name__), "warning") as warning,
+        patch.object(logging.getLogger(column_checkpoint.__name__), "warning", warning),
+    ):
         asyncio.run(_live_and_die(fleet_type(seed, nodes=10), Random(seed), path))
     assert not warning.called, "a row was taken for wrong"
 
@@ -150,6 +162,7 @@ async def _live_and_die(fleet: RandomFleet, chance: Random, path: Path) -> None:
     await last.store.close()
     rebuilt = made_anew(fleet.controller)
     assert contents(last.live.columns) == contents(rebuilt.columns)
+    assert contents(last.live.columns) == summarize_uncached(fleet.controller)
     assert last.live.freshness().pending == 0
     check_totals(last.live.columns)
 
@@ -175,19 +188,12 @@ async def stored(path: Path, fleet: RandomFleet) -> None:
     await life.store.close()
 
 
-def single(life: Life) -> int:
-    """Nodes known in one domain: all others are read at every start."""
-    return sum(
-        subject.startswith("nodes/") and len(domains) == 1
-        for subject, domains in life.state.domains_of_subject.items()
-    )
-
-
 async def test_startup_does_not_reread_stored_nodes(path: Path, fleet: RandomFleet) -> None:
+    enforce_supply_policy(fleet.controller)
     await stored(path, fleet)
     life = Life(path, fleet.controller)
     await life.begin()
-    assert life.live.freshness().pending == 30 - single(life) < 15
+    assert life.live.freshness().pending == 0
     assert len(contents(life.live.columns)) > 15
     await life.store.close()
 
@@ -221,7 +227,7 @@ async def test_timestamp_cap_added_while_stopped_triggers_a_reread(
     )
     assert await life.store.open(b"n" * 16, life.hash_before) is not None
     life.state.timestamp_caps.put("edge-a1", capped)
-    await life.live.restore(life.store.summaries())
+    await life.live.restore(life.store)
     columns = life.live.columns
     in_domain = columns.in_domains({"edge-a1"})
     assert in_domain.any()
@@ -246,7 +252,7 @@ async def test_rows_in_another_format_are_rebuilt(
     path: Path, fleet: RandomFleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await stored(path, fleet)
-    monkeypatch.setattr(LiveColumns, "format_id", "another")
+    monkeypatch.setattr(column_checkpoint, "FORMAT_ID", "another")
     life = Life(path, fleet.controller)
     await life.begin()
     assert len(life.live.columns) == 0
@@ -262,11 +268,12 @@ async def test_rows_computed_differently_by_another_release_are_reread(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    def pack_otherwise(summary: object, basis: object) -> bytes:
-        return pack(summary and summary._replace(region="elsewhere"), basis)  # type: ignore[attr-defined,arg-type]
+    def encode_otherwise(block: RowBlock) -> bytes:
+        regions = ["elsewhere"] * len(block.dictionaries["region"])
+        return encode_block(block._replace(dictionaries={**block.dictionaries, "region": regions}))
 
     with monkeypatch.context() as patched:
-        patched.setattr(live_columns, "pack", pack_otherwise)
+        patched.setattr(column_checkpoint, "encode_block", encode_otherwise)
         await stored(path, fleet)
     life = Life(path, fleet.controller)
     await life.begin()
@@ -301,7 +308,7 @@ async def test_unreadable_row_is_rebuilt(
     path: Path, fleet: RandomFleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as patched:
-        patched.setattr(live_columns, "pack", lambda *_: b"\xff\xff")
+        patched.setattr(column_checkpoint, "encode_block", lambda *_: b"\xff\xff")
         await stored(path, fleet)
     life = Life(path, fleet.controller)
     await life.begin()
@@ -310,43 +317,40 @@ async def test_unreadable_row_is_rebuilt(
     assert contents(life.live.columns) == contents(made_anew(fleet.controller).columns)
 
 
-def test_summary_round_trips_through_the_store(fleet: RandomFleet) -> None:
-    columns = made_anew(fleet.controller).columns
-    held = columns.summaries(np.arange(len(columns)))
-    assert [summary for summary, _ in held] == [columns.summary(r) for r in range(len(columns))]
-    for summary, basis in held:
-        assert summary is not None
-        assert unpack(summary.domain, pack(summary, basis)) == (summary, basis)
-    full = NodeSummary._make(_DISTINCT)
-    assert unpack(
-        "d", pack(full, RowInputs(DomainInputs(b"p", b"a", has_supply_policy=True), b"i"))
-    ) == (
-        full,
-        RowInputs(DomainInputs(b"p", b"a", has_supply_policy=True), b"i"),
-    )
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "DELETE FROM column_parts WHERE name GLOB 'rows/*'",
+        "UPDATE column_parts SET name = name || '1' WHERE name GLOB 'rows/*'",
+        "UPDATE column_parts SET data = x'00' WHERE name = 'head'",
+    ],
+)
+async def test_damaged_checkpoint_fails_the_restore_and_the_scrub(
+    path: Path, fleet: RandomFleet, statement: str
+) -> None:
+    await stored(path, fleet)
+    life = Life(path, fleet.controller)
+    await life.store.open(b"n" * 16, life.hash_before)
+    with closing(sqlite3.connect(path)) as connection, connection:
+        assert connection.execute(statement).rowcount
+
+    with pytest.raises(StoreFileCorrupt):
+        await life.store.scrub()
+    with pytest.raises(StoreFileCorrupt):
+        await life.live.restore(life.store)
+    await life.end()
 
 
-def _distinct() -> list[object]:
-    """A value of its own for each field of a summary."""
-    made: list[object] = ["d"]
-    for number, name in enumerate(NodeSummary._fields[1:], 1):
-        plain = NodeSummary._field_defaults[name]
-        if name in ("tags", "hardware", "applying_policies", "drift_kinds"):
-            made.append(("a", name))
-        elif name in ("labels", "target_versions"):
-            made.append((("k", "v"), ("l", name)))
-        elif name == "installed":
-            made.append((("a", "1", "sha256:a"), ("b", "2", "")))
-        elif name == "declared":
-            made.append(("p", (("a", "4"),)))
-        elif name == "release":
-            made.append(((("a", "1"),), (("a", "2"),), "3"))
-        else:
-            made.append(type(plain)(number))
-    return made
-
-
-_DISTINCT = _distinct()
+async def test_node_that_failed_to_load_is_read_after_a_restart(
+    path: Path, fleet: RandomFleet
+) -> None:
+    with patch.object(live_columns, "find_node", side_effect=RuntimeError):
+        await stored(path, fleet)
+    life = Life(path, fleet.controller)
+    await life.begin()
+    life.settle()
+    await life.end()
+    assert contents(life.live.columns) == summarize_uncached(fleet.controller)
 
 
 async def test_revocation_just_before_shutdown_applies_after_restart(tmp_path: Path) -> None:

@@ -10,10 +10,13 @@ from contextlib import closing
 from pathlib import Path
 from zlib import crc32
 
-from controller.readmodel.store import checksums
-from tools.benchmarks.growth.million.records import NODE_ID_FORMAT
+import numpy as np
 
-_RING_TABLES = ("reports", "summaries")
+from controller.readmodel.column_checkpoint import CheckpointWriter, load_checkpoint
+from controller.readmodel.columns import REFRESHED, NodeColumns
+from controller.readmodel.store import checksums
+from controller.readmodel.store.column_parts import read_column_parts, write_column_parts
+from tools.benchmarks.growth.million.records import NODE_ID_FORMAT
 
 _PLAN_COPIES = """
 CREATE TEMP TABLE copies AS
@@ -32,11 +35,12 @@ SELECT copy, domain, name, pinned, mark, seed + 2 * mark + pinned, crc32(link, s
 FROM copies CROSS JOIN subjects ON id = original
 """
 
-_COPY_RING_VALUES = """
-INSERT INTO {name}_entries (owner, checksum, data)
+_COPY_REPORTS = """
+INSERT INTO reports_entries (owner, checksum, data)
 SELECT copy, crc32(data, seed), data
-FROM copies CROSS JOIN {name}_pointers AS pointers ON pointers.owner = original CROSS JOIN {name}_entries ON id = entry;
-INSERT INTO {name}_pointers SELECT owner, id FROM {name}_entries WHERE owner >= (SELECT min(copy) FROM copies);
+FROM copies CROSS JOIN reports_pointers AS pointers ON pointers.owner = original
+CROSS JOIN reports_entries ON id = entry;
+INSERT INTO reports_pointers SELECT owner, id FROM reports_entries WHERE owner >= (SELECT min(copy) FROM copies);
 """
 
 
@@ -52,5 +56,19 @@ def copy_nodes(data_dir: Path, originals: int, total: int) -> None:
             {"originals": originals, "total": total, "format": f"nodes/{NODE_ID_FORMAT}"},
         )
         store.execute(_COPY_SUBJECTS)
-        for name in _RING_TABLES:
-            store.executescript(_COPY_RING_VALUES.format(name=name))
+        store.executescript(_COPY_REPORTS)
+        _copy_rows(store, originals, total)
+
+
+def _copy_rows(store: sqlite3.Connection, originals: int, total: int) -> None:
+    """Replaces the read model's checkpoint with one that includes the copies."""
+    saved = load_checkpoint(read_column_parts(store))
+    if saved is None or saved.pending or saved.columns.count_stale():
+        raise ValueError("the root stopped before its read model was current")
+    ids, rows = [NODE_ID_FORMAT % number for number in range(total)], np.arange(total)
+    original_rows = saved.columns.ids.find_rows(ids[:originals]).astype(np.int64)
+    block, columns = saved.columns.copy_rows(original_rows[rows % originals]), NodeColumns()
+    columns.load(total, [block._replace(rows=rows, ids=np.array(ids, "S"))])
+    columns.column("unsaved").fill(REFRESHED)
+    writer, offset = CheckpointWriter(columns, saved.pending.get), saved.manifest.head.next_offset
+    write_column_parts(store, writer.collect_changes(offset, has_unread_nodes=False))

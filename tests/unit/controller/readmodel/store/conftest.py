@@ -14,7 +14,6 @@ from tests.unit.controller.readmodel.store.opened import Log, Opened
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(under_test, "WRITE_INTERVAL_S", 0.05)
-    monkeypatch.setattr(under_test, "BATCH_SUMMARIES", 2)
 
 
 @pytest.fixture

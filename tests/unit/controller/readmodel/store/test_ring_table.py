@@ -1,8 +1,7 @@
-"""Tests that appended reports and summaries read back like updates in place, but modify far fewer pages."""
+"""Tests that appended reports read back like updates in place, but modify far fewer pages."""
 
 from __future__ import annotations
 
-import random
 import sqlite3
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
@@ -13,6 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from controller.readmodel.store.column_parts import ColumnChanges
 from controller.readmodel.store.connections import PAGE_BYTES
 from controller.readmodel.store.file import LogPosition, Provenance, StoreBatch, StoreFile
 from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
@@ -47,11 +47,10 @@ def open_file(path: Path) -> Iterator[StoreFile]:
         yield file
 
 
-def write(file: StoreFile, versions: Mapping[str, int], summaries: Mapping[str, bytes]) -> None:
+def write(file: StoreFile, versions: Mapping[str, int]) -> None:
     rows = [(ROOT, node, node_versions()[version]) for node, version in versions.items()]
-    summary_rows = [(ROOT, node, data) for node, data in summaries.items()]
     parts = CheckpointDelta({}, {}, [])
-    file.write(StoreBatch(LogPosition(1, b""), rows, {}, parts, lambda: iter(summary_rows), 4_000))
+    file.write(StoreBatch(LogPosition(1, b""), rows, {}, parts, ColumnChanges(), 4_000))
 
 
 def events(aspects: Aspects) -> set[object]:
@@ -62,56 +61,46 @@ def events(aspects: Aspects) -> set[object]:
     }
 
 
-@given(
-    st.lists(
-        st.tuples(st.dictionaries(NODES, st.integers(0, 4)), st.dictionaries(NODES, st.binary())),
-        min_size=12,
-    )
-)
+def check_contents(file: StoreFile, versions: Mapping[str, int]) -> None:
+    for node, version in versions.items():
+        aspects, report, _ = file.load(ROOT, [node])[node]
+        assert dict(file.load_reports(ROOT, [node])).get(node, b"") == report
+        parts = [events(unpack_aspects(part, EventDecoder())) for part in (aspects, report)]
+        assert parts[0] | parts[1] == events(node_versions()[version])
+
+
+@given(st.lists(st.dictionaries(NODES, st.integers(0, 4)), min_size=12))
 def test_file_returns_the_latest_values(
-    tmp_path_factory: pytest.TempPathFactory, batches: list[tuple[dict[str, int], dict[str, bytes]]]
+    tmp_path_factory: pytest.TempPathFactory, batches: list[dict[str, int]]
 ) -> None:
     latest: dict[str, int] = {}
-    expected: dict[str, bytes | None] = {}
     with open_file(tmp_path_factory.mktemp("ring") / "store.sqlite") as file:
-        for versions, summaries in batches:
-            write(file, versions, summaries)
+        for versions in batches:
+            write(file, versions)
             latest |= versions
-            unpinned = {node for node, version in latest.items() if version != 4}
-            expected |= dict.fromkeys(versions)
-            expected |= {node: summaries[node] for node in summaries.keys() & unpinned}
-
-            assert {node: data for _, _, node, data in file.summaries(0, 10)} == expected
-            for node, version in latest.items():
-                aspects, report, _ = file.load(ROOT, [node])[node]
-                assert dict(file.load_reports(ROOT, [node])).get(node, b"") == report
-                parts = [events(unpack_aspects(part, EventDecoder())) for part in (aspects, report)]
-                assert parts[0] | parts[1] == events(node_versions()[version])
+            check_contents(file, latest)
 
 
 def test_scattered_reports_share_pages(path: Path) -> None:
-    nodes, rng = [f"nodes/n{number}" for number in range(4_000)], random.Random(1)
-    summaries = {node: rng.randbytes(200) for node in nodes}
+    versions = {f"nodes/n{number}": 0 for number in range(4_000)}
     with open_file(path) as file:
-        write(file, dict.fromkeys(nodes, 0), summaries)
-    changed = {node: rng.randbytes(200) for node in nodes[::40]}
+        write(file, versions)
+    changed = dict.fromkeys(list(versions)[::40], 1)
 
     with open_file(path) as file:
-        write(file, dict.fromkeys(changed, 1), changed)
+        write(file, changed)
 
         assert Path(f"{path}-wal").stat().st_size < len(changed) / 3 * PAGE_BYTES
-        assert {
-            node: data for _, _, node, data in file.summaries(0, len(nodes))
-        } == summaries | changed
+        check_contents(file, versions | changed)
 
 
 def test_space_is_reclaimed_without_losing_the_values_of_quiet_nodes(path: Path) -> None:
-    summaries = {f"nodes/n{number}": b"%d" % number for number in range(20)}
+    versions = {f"nodes/n{number}": number % 3 for number in range(20)}
     with open_file(path) as file, closing(sqlite3.connect(path)) as connection:
-        write(file, dict.fromkeys(summaries, 0), summaries)
-        for number in range(300):
-            write(file, {"nodes/n0": number % 3}, {"nodes/n0": b"0"})
+        write(file, versions)
+        for number in range(301):
+            write(file, {"nodes/n0": number % 3})
 
-        assert {node: data for _, _, node, data in file.summaries(0, 20)} == summaries
+        check_contents(file, versions)
         [(entries,)] = connection.execute("SELECT count(*) FROM reports_entries")
-        assert entries < 4 * len(summaries)
+        assert entries < 4 * len(versions)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from controller.fleet.node_flags import EXPIRES, HAS_BLOBS, HAS_LINK, IS_HOME, MAY_TRANSITION
 from controller.fleet.twin.history import MAX_TRANSITIONS
+from controller.readmodel.store.column_parts import ColumnChanges
 from federation.events.aspects import EXISTENCE, INVENTORY, LIFECYCLE, LINK_STATE, NODE_SPEC
 from federation.events.identifiers import Key
 from souverix.internal.v1 import event_pb2, facts_pb2
@@ -87,79 +87,33 @@ async def test_stored_flags_summarize_each_node_for_scans(path: Path, log: Log) 
     await again.store.close()
 
 
-class Made:
-    """Summaries as a read model makes them, handed over to the store few at a time."""
+class QueuedChanges(list[ColumnChanges]):
+    """A read model that hands over prepared changes, one per batch."""
 
-    def __init__(self, form: str = "one") -> None:
-        self.format_id = form
-        self.left: dict[str, bytes] = {}
+    def has_unsaved_changes(self) -> bool:
+        return bool(self)
 
-    def count_unsaved(self) -> int:
-        return len(self.left)
-
-    def take_unsaved(self, most: int) -> Callable[[], Iterator[tuple[str, str, bytes]]]:
-        some = [(ROOT, subject, self.left.pop(subject)) for subject in list(self.left)[:most]]
-        return lambda: iter(some)
+    def collect_changes(self) -> ColumnChanges:
+        return self.pop(0) if self else ColumnChanges()
 
 
-async def summaries(path: Path, log: Log, form: str = "one") -> dict[str, bytes | None]:
-    """The summaries of nodes that a start finds."""
-    again = Opened(path, log)
-    again.store.register_summaries(Made(form))
-    await again.open()
-    found = [row async for page in again.store.summaries() for row in page]
-    await again.store.close()
-    return {subject: data for _, subject, data in found if subject.startswith("nodes/")}
-
-
-async def test_summaries_are_stored_without_a_commit_and_loaded_at_startup(
+async def test_column_parts_are_stored_without_a_commit_and_loaded_at_startup(
     path: Path, log: Log
 ) -> None:
-    log.add_nodes(7)
-    one, made = Opened(path, log), Made()
-    one.store.register_summaries(made)
+    one, queue = Opened(path, log), QueuedChanges()
+    one.store.register_columns(queue)
     await one.open()
     await until(lambda: one.store.durable_to == one.state.next_offset, "a level store")
-    made.left = {f"nodes/n{n}": b"s%d" % n for n in range(5)}
-    await until(lambda: not made.left, "the writing of all summaries")
-    made.left = {"nodes/n5": b"", "nodes/none-such": b"?"}
+    queue.append(ColumnChanges({"replaced": lambda: b"1"}))
+    queue.append(ColumnChanges(dict.fromkeys("cba", lambda: b"2"), replaces_all=True))
+    await until(lambda: not queue, "the writing of all parts")
+    queue.append(ColumnChanges({"c": lambda: b"3"}, dropped=["b"]))
     await one.store.close()
-    found = await summaries(path, log)
-    assert found == {f"nodes/n{n}": b"s%d" % n for n in range(5)} | {
-        "nodes/n5": b"",
-        "nodes/n6": None,
-    }
 
-
-async def test_summary_is_invalidated_when_its_records_change(path: Path, log: Log) -> None:
-    log.add_nodes(3)
-    one, made = Opened(path, log), Made()
-    one.store.register_summaries(made)
-    await one.open()
-    made.left = {f"nodes/n{n}": b"old" for n in range(3)}
-    await until(lambda: not made.left, "the writing of all summaries")
-    await until(lambda: one.store.durable_to == one.state.next_offset, "a level store")
-    for number in range(2):
-        log.write(f"nodes/n{number}", NODE_SPEC, node_pb2.NodeSpec(display_name="new"))
-    made.left = {"nodes/n1": b"new"}
-    one.follow()
-    await one.store.close()
-    assert await summaries(path, log) == {
-        "nodes/n0": None,
-        "nodes/n1": b"new",
-        "nodes/n2": b"old",
-    }
-
-
-async def test_summaries_in_another_format_are_dropped(path: Path, log: Log) -> None:
-    log.add_nodes(2)
-    one, made = Opened(path, log), Made()
-    one.store.register_summaries(made)
-    await one.open()
-    made.left = {"nodes/n0": b"one", "nodes/n1": b"one"}
-    await one.store.close()
-    assert set((await summaries(path, log, "another")).values()) == {None}
-    assert set((await summaries(path, log)).values()) == {None}
+    again = Opened(path, log)
+    await again.open()
+    assert await again.store.read_columns(list) == [("a", b"2"), ("c", b"3")]
+    await again.store.close()
 
 
 async def test_link_states_are_read_separately(path: Path, log: Log) -> None:
