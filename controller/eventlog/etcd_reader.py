@@ -49,6 +49,9 @@ shrink immediately.
 MAX_PAGE_COMMITS = 4096
 """Maximum number of commits per page. At this size, the round-trip overhead is already negligible."""
 
+MAX_CACHED_SIZES = 2_000_000
+"""Maximum number of cached commit sizes (8 MB). Half as many small commits fill the default log budget."""
+
 _log = logging.getLogger(__name__)
 
 
@@ -64,6 +67,9 @@ class CommitSizes:
         end = self._first_offset + len(self._sizes)
         if offset == end:
             self._sizes.append(size)
+            if len(self._sizes) > MAX_CACHED_SIZES:
+                del self._sizes[: MAX_CACHED_SIZES // 2]
+                self._first_offset += MAX_CACHED_SIZES // 2
         elif not self._first_offset <= offset < end:
             self._first_offset = offset
             self._sizes = array("I", (size,))

@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+import pytest
+
 from controller.eventlog.etcd_reader import MAX_PAGE_COMMITS, CommitSizes
 
 
@@ -46,3 +48,9 @@ def test_evicted_sizes_are_unknown() -> None:
     assert known.count_fitting(0, 100) == 0
     known.record(0, 5)
     assert known.count_fitting(0, 100) == 1
+
+
+def test_only_the_newest_sizes_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("controller.eventlog.etcd_reader.MAX_CACHED_SIZES", 4)
+    known = noted(10, 1, 1, 5, 5, 9)
+    assert [known.count_fitting(offset, 10) for offset in range(10, 16)] == [0, 0, 2, 1, 1, 0]
