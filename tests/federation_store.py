@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from federation.events.aspects import ACTUAL_STATE
 from federation.events.codec import Write
 from federation.rules.packed_columns import Columns, unpack_columns
 from federation.state.applied import AppliedCommit
+from federation.state.commands import Gap, ListedRow, RowKey, format_row_key, get_issue_timestamp
 from federation.state.digests import Section
 from federation.state.state import FederationState
 from federation.state.table import Aspects
@@ -22,6 +23,7 @@ class MemoryStore:
     def __init__(self) -> None:
         self.rows: dict[tuple[str, str], bytes] = {}
         self.parts: dict[str, bytes] = {}
+        self.commands: dict[RowKey, Aspects] = {}
         self.loads = 0
         self._unsaved_reports: dict[tuple[str, str], Write] = {}
         self._dirty: set[tuple[str, str]] = set()
@@ -34,6 +36,7 @@ class MemoryStore:
         self._unsaved_reports.clear()
         self._recorder = CheckpointRecorder(state)
         state.table.attach(self)
+        state.table.commands.attach(self)
 
     def restored(self, fresh: FederationState) -> FederationState:
         """Fills a new state from the store, and follows it from then on."""
@@ -65,6 +68,11 @@ class MemoryStore:
         for domain, node in self._unsaved_reports:
             self.rows[domain, node] = pack_aspects(self.peek(domain, [node])[node])
         self._unsaved_reports.clear()
+        for group, rows in self._state.table.commands.take_unsaved().items():
+            self.commands.update(
+                (format_row_key(group, name), aspects) for name, aspects in rows.items()
+            )
+        self._state.table.commands.mark_saved()
         for subject in self._dirty:
             aspects = self._state.table.get_if_hot(*subject)
             # The subject is not in memory and was not written. Only computed values changed.
@@ -74,6 +82,19 @@ class MemoryStore:
         for subject in self.rows:
             if cools():
                 self._state.table.evict(*subject)
+
+    def load_command(self, key: RowKey) -> Aspects | Gap:
+        """See `SavedCommands.load_command`."""
+        return self.commands.get(key) or Gap(
+            max((other for other in self.commands if other < key), default=None),
+            min((other for other in self.commands if other > key), default=None),
+        )
+
+    def scan_commands(self, group: str) -> Iterator[ListedRow]:
+        """See `SavedCommands.scan_commands`."""
+        prefix = format_row_key(group)
+        for key in sorted(key for key in self.commands if key.startswith(prefix)):
+            yield key.removeprefix(prefix), get_issue_timestamp(self.commands[key])
 
     def load_page(self, name: str) -> Columns:
         """See `PageLoader`."""
@@ -114,7 +135,9 @@ def contents(state: FederationState) -> dict[str, object]:
     return {
         "table": dict(state.table.items()),
         "subjects": {kind: sorted(held) for kind, held in state.table.subjects.items()},
-        "domains": {s: sorted(held) for s, held in state.domains_of_subject.items()},
+        "domains": {
+            s: sorted(state.table.find_domains(s)) for _, s in state.table.iter_all_subjects()
+        },
         "streams": {
             stream: (
                 held.received,

@@ -171,7 +171,7 @@ def _get_resource_domains(
     if kind == "nodes":
         placement = find_node_placement(state, name, within_domain)
         return {placement.domain if placement is not None else UNKNOWN_DOMAIN}
-    return set(state.domains_of_subject.get(name, ())) or {UNKNOWN_DOMAIN}
+    return set(state.table.find_domains(name)) or {UNKNOWN_DOMAIN}
 
 
 def _get_node_name(node: str) -> str:

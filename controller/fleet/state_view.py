@@ -99,7 +99,7 @@ def get_conflict_ledger(state_view: StateView) -> ConflictLedger:
 def get_subject_domains(state_view: StateView, subject: str) -> list[str]:
     """Returns the domains that have events for a subject, excluding the domains of any other node with the same ID."""
     state = committed_state(state_view)
-    domains = state.domains_of_subject.get(subject, ())
+    domains = state.table.find_domains(subject)
     if len(domains) < 2 or not subject.startswith("nodes/"):
         return list(domains)
     chains = find_placement_chains(state, state, subject, domains)

@@ -199,12 +199,14 @@ class Dispatcher:
             has_recovered=self._has_recovered,
         )
         effects: list[Effect] = []
-        commands = [(write.stamp, key) for key, write in _iter_commands(state, self._domains)]
+        commands = [
+            (timestamp, domain, command_id)
+            for domain in self._domains
+            for timestamp, command_id in state.table.commands.iter_issued(domain)
+        ]
         read_count = 0
-        for _, key in sorted(commands):
-            command_seen = self._load_command(
-                key.domain, key.subject.partition("/")[2], journal, link_ids
-            )
+        for _, domain, command_id in sorted(commands):
+            command_seen = self._load_command(domain, command_id, journal, link_ids)
             if command_seen is not None:
                 effects += deliverer.step(command_seen, self._clock.now_ms())
                 read_count += 1 + len(command_seen.command.nodes)
@@ -476,15 +478,6 @@ def _fill_command_frame(frame: nodelink_pb2.CommandFrame, effect: SendCommand, n
     )
     set_time(frame.expire_time, command.expire_ms)
     set_time(frame.send_time, now_ms)
-
-
-def _iter_commands(state: FederationState, domains: frozenset[str]) -> Iterator[tuple[Key, Write]]:
-    for domain in domains:
-        for subject in list(state.iter_subjects(domain, "commands")):
-            key = Key(domain, subject, COMMAND)
-            write = state.winner(key)
-            if write is not None:
-                yield key, write
 
 
 def _rollback_cutoff_ms(journal: Journal, state: FederationState) -> int | None:

@@ -18,6 +18,7 @@ import asyncio
 import heapq
 from collections import OrderedDict
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Mapping, Sequence
+from itertools import islice
 from typing import Any, NamedTuple
 
 import grpc
@@ -350,6 +351,12 @@ async def read_all_past_records(
         if domain in (requested_domains if kind == "nodes" else related_domains)
         for subject in subjects
     ]
+    commands = (
+        (domain, subject)
+        for domain in set(related_domains)
+        for subject in state.table.commands.iter_subjects(domain)
+    )
+    subjects += islice(commands, MAX_HISTORICAL_SUBJECTS + 1)
     if sum(subject.startswith("nodes/") for _, subject in subjects) > MAX_HISTORICAL_NODES:
         raise query_too_large_error(f"{MAX_HISTORICAL_NODES} nodes")
     if len(subjects) > MAX_HISTORICAL_SUBJECTS:

@@ -32,13 +32,14 @@ T = TypeVar("T")
 
 
 class ScratchTable(SubjectTable):
-    """A copy-on-write overlay of the table `base`."""
+    """A copy-on-write overlay of the table `base`. Listings of commands show only those of `base`."""
 
     def __init__(self, base: SubjectTable) -> None:
         super().__init__()
         self._base = base
         self._copies: dict[tuple[str, str], Aspects] = {}
         self._copied_indexes: set[tuple[str, str]] = set()
+        self.commands = base.commands
         self.subjects = dict(base.subjects)
         self.domains_of_kind = {kind: list(ids) for kind, ids in base.domains_of_kind.items()}
         self.domains_of_subject = ChainMap({}, base.domains_of_subject)
@@ -47,6 +48,11 @@ class ScratchTable(SubjectTable):
         """See `SubjectTable.siblings`."""
         aspects = self._copies.get((key.domain, key.subject))
         return self._base.siblings(key) if aspects is None else aspects.get(key.aspect, ())
+
+    def find_domains(self, subject: str) -> tuple[str, ...]:
+        """See `SubjectTable.find_domains`."""
+        domains = self._base.find_domains(subject) + self.domains_of_subject.get(subject, ())
+        return tuple(dict.fromkeys(domains))
 
     def get_if_hot(self, domain: str, subject: str) -> Aspects | None:
         """See `SubjectTable.get_if_hot`."""

@@ -126,7 +126,7 @@ class FederationState:
         #: `federation.state.deletions`.
         self.lost_changes: set[tuple[str, str]] = set()
         self.requests = IdempotencyCache()
-        #: The domains in which each subject has been written.
+        #: The domains in which each subject has been written. For commands, use `table.find_domains`.
         self.domains_of_subject = self.table.domains_of_subject
         self.audits: deque[AuditItem] = RecentAudits()
         #: Total number of audit entries applied.
@@ -298,10 +298,12 @@ class FederationState:
 
     def iter_subjects(self, domain: str, kind: str) -> Iterator[str]:
         """Returns the names of all resources of one kind ("nodes", "policies", …) ever written in a domain."""
+        if kind == "commands":
+            return self.table.commands.iter_commands(domain)
         return iter(self.table.subjects.get((domain, kind), ()))
 
     def iter_subjects_in_all_domains(self, kind: str) -> Iterator[tuple[str, str]]:
-        """Yields (domain, subject) for every subject of one kind, across all domains."""
+        """Yields (domain, subject) for every subject of one kind other than commands, across all domains."""
         for domain in list(self.table.domains_of_kind.get(kind, ())):
             for subject in self.iter_subjects(domain, kind):
                 yield domain, subject

@@ -6,6 +6,8 @@ it hot again, except through `peek`. Without a store, all subjects are hot.
 
 Most writes in a large fleet are reports of cold nodes. A report (the node's actual state) can therefore be read and
 replaced on its own, while the node stays cold.
+
+Commands and deliveries are neither hot nor cold, and are not in the in-memory indexes: see `federation.state.commands`.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from federation.events.aspects import ACTUAL_STATE
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, B, Key, as_key
 from federation.events.merge import Siblings
+from federation.state.commands import COMMAND_PREFIX, CommandTable
 
 #: The current values of one subject in one domain, by aspect.
 Aspects = dict[Aspect, Siblings]
@@ -61,11 +64,13 @@ class SubjectTable:
         #: domain -> subject -> its aspects, or the mark of a cold subject.
         self._by_domain: dict[str, dict[str, Aspects | int]] = {}
         self._cold: ColdSubjects = _NoColdStore()
+        self.commands = CommandTable()
         #: (domain, kind) -> subjects, in the order in which they first appeared.
         self.subjects: dict[tuple[str, str], list[str]] = {}
         #: kind -> the domains that have subjects of that kind.
         self.domains_of_kind: dict[str, list[str]] = {}
         #: The domains in which each subject has been written. The tuples are interned.
+        #: For commands, use `find_domains`.
         self.domains_of_subject: MutableMapping[str, tuple[str, ...]] = {}
         self._interned_domains: dict[tuple[str, ...], tuple[str, ...]] = {}
 
@@ -79,14 +84,21 @@ class SubjectTable:
         """Returns a key's concurrent values, or an empty tuple if it was never written. Loads a cold subject."""
         domain, subject, aspect = key
         subjects = self._by_domain.get(domain)
-        if subjects is None:
-            return ()
-        aspects = subjects.get(subject)
+        aspects = subjects.get(subject) if subjects is not None else None
         if not isinstance(aspects, dict):
-            if aspects is None:
+            if aspects is not None:
+                aspects = self._load(domain, subject)
+            elif subject.startswith(COMMAND_PREFIX):
+                aspects = self.commands.get_aspects(domain, subject)
+            else:
                 return ()
-            aspects = self._load(domain, subject)
         return aspects.get(aspect, ())
+
+    def find_domains(self, subject: str) -> tuple[str, ...]:
+        """Returns the domains in which a subject of any kind has been written."""
+        if subject.startswith(COMMAND_PREFIX):
+            return self.commands.find_domains(subject)
+        return self.domains_of_subject.get(subject, ())
 
     def get_if_hot(self, domain: str, subject: str) -> Aspects | None:
         """Returns a subject's values if they are in memory, or None otherwise. Do not modify the result."""
@@ -105,6 +117,8 @@ class SubjectTable:
         aspects = self.get_if_hot(domain, subject)
         if aspects is not None:
             return aspects
+        if subject.startswith(COMMAND_PREFIX):
+            return self.commands.get_aspects(domain, subject)
         if subject not in self._by_domain.get(domain, ()):
             return {}
         return self._cold.peek(domain, [subject])[subject]
@@ -133,10 +147,16 @@ class SubjectTable:
 
     def items(self) -> Iterator[tuple[Key, Siblings]]:
         """Yields every key with its concurrent values, without caching evicted subjects in memory."""
+        for domain, subject in self.iter_all_subjects():
+            for aspect, siblings in self.peek(domain, subject).items():
+                yield as_key((domain, subject, aspect)), siblings
+
+    def iter_all_subjects(self) -> Iterator[tuple[str, str]]:
+        """Yields every (domain, subject), including commands and deliveries."""
         for (domain, _), subjects in self.subjects.items():
-            for subject in subjects:
-                for aspect, siblings in self.peek(domain, subject).items():
-                    yield as_key((domain, subject, aspect)), siblings
+            yield from ((domain, subject) for subject in subjects)
+        for domain in self.commands.list_domains():
+            yield from ((domain, subject) for subject in self.commands.iter_subjects(domain))
 
     # Updates.
 
@@ -150,6 +170,8 @@ class SubjectTable:
             return aspects
         if aspects is not None:
             return self._load(domain, subject)
+        if subject.startswith(COMMAND_PREFIX):
+            return self.commands.mutable_aspects(domain, subject)
         aspects = subjects[subject] = {}
         self._index_subject(domain, subject)
         return aspects

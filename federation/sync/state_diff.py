@@ -8,6 +8,7 @@ peer lists event 7 of a stream that is applied here only up to event 5, the diff
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from itertools import chain, islice
 from typing import Final
 
 from federation.errors import InvalidWrite
@@ -172,8 +173,11 @@ def _scan(
     subjects: list[str] = []
     for kind in state.table.domains_of_kind:
         subjects += state.table.subjects.get((domain, kind), ())
-    for start in range(0, max(1, len(subjects)), SUBJECTS_PER_PAGE):
-        batch = subjects[start : start + SUBJECTS_PER_PAGE]
+    remaining = chain(subjects, state.table.commands.iter_subjects(domain))
+    next_batch, is_last = list(islice(remaining, SUBJECTS_PER_PAGE)), False
+    while not is_last:
+        batch, next_batch = next_batch, list(islice(remaining, SUBJECTS_PER_PAGE))
+        is_last = not next_batch
         scan = StateScan(state, batch)
         keys = [
             (Key(domain, subject, aspect), siblings)
@@ -181,7 +185,7 @@ def _scan(
             for aspect, siblings in scan.aspects(domain, subject).items()
             if aspect.lane is lane and aspect in ASPECT_NUMBERS
         ]
-        yield keys, start + SUBJECTS_PER_PAGE >= len(subjects)
+        yield keys, is_last
 
 
 def _get_applied(page: StateListing) -> dict[Origin, int]:

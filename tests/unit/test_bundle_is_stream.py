@@ -181,8 +181,7 @@ def left_behind(state: FederationState) -> dict[str, Any]:
                     state, domain, subject, sorted(state.table.peek(domain, subject))
                 ),
             )
-            for (domain, _), subjects in state.table.subjects.items()
-            for subject in subjects
+            for domain, subject in state.table.iter_all_subjects()
         },
         "conflicts": (state.conflicts.recorded, state.conflicts.open_keys),
         "authority": {d: r.SerializeToString() for d, r in state.authority.records.items()},

@@ -54,7 +54,7 @@ class AuditQuery:
         self._matching_resources = {
             audit_resource_name(domain, subject)
             for subject in (f"{collection}/{self._id}" for collection in _COLLECTIONS)
-            for domain in filter(can_read_domain, state.domains_of_subject.get(subject, ()))
+            for domain in filter(can_read_domain, state.table.find_domains(subject))
             if matches_resource_name(f"domains/{domain}/{subject}", requested_name)
         }
         #: Whether the requested name has matched a resource or an entry so far. Always true without a resource filter.

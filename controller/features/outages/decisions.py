@@ -133,7 +133,7 @@ class DecisionReader:
         tree = self._state.authority
         kind, owner, collection, *_ = *resource.split("/"), "", ""
         if kind != "domains":
-            domains = self._state.domains_of_subject.get(resource, ())
+            domains = self._state.table.find_domains(resource)
             return any(tree.is_within(domain, self._domain) for domain in domains)
         is_inherited = collection in INHERITED_COLLECTIONS and tree.is_within(self._domain, owner)
         return is_inherited or tree.is_within(owner, self._domain)

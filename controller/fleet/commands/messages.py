@@ -352,23 +352,11 @@ def list_command_ids(
     state_view: StateView, domain_filter: Callable[[str], bool]
 ) -> list[tuple[int, str]]:
     """Returns the (timestamp, ID) of every command with targets in a domain that passes the filter, newest first."""
-    state = committed_state(state_view)
-    domains = [
-        domain_id
-        for domain_id, kind in state.table.subjects
-        if kind == "commands" and domain_filter(domain_id)
-    ]
+    commands = committed_state(state_view).table.commands
     latest_timestamps: dict[str, int] = {}
-    for domain in domains:
-        for subject in state.iter_subjects(domain, "commands"):
-            if subject.count("/") != 1:
-                continue
-            write = state_view.winner(Key(domain, subject, COMMAND))
-            if write is not None:
-                command_id = subject.partition("/")[2]
-                latest_timestamps[command_id] = max(
-                    latest_timestamps.get(command_id, 0), write.stamp
-                )
+    for domain in filter(domain_filter, commands.list_domains()):
+        for issued, command_id in commands.iter_issued(domain):
+            latest_timestamps[command_id] = max(latest_timestamps.get(command_id, 0), issued)
     return sorted(
         ((timestamp, command_id) for command_id, timestamp in latest_timestamps.items()),
         reverse=True,

@@ -28,6 +28,7 @@ _POINTER_TERM = "({row}.owner + 1000003) * ({row}.entry % 2147483647 + 1000003) 
 _TERMS = {
     "meta": "{row}.checksum",
     "parts": f"{{row}}.checksum * ({{row}}.name NOT GLOB '{INDEX_PAGE_PREFIX}*')",
+    "commands": "{row}.checksum",
     "subjects": "{row}.pinned + {row}.key_checksum + {row}.aspects_checksum + {row}.history_checksum",
     "reports_pointers": _POINTER_TERM,
     "column_parts": "{row}.checksum",
@@ -50,8 +51,8 @@ def track_totals(connection: sqlite3.Connection) -> None:
 
 
 def verify_subject_totals(connection: sqlite3.Connection) -> None:
-    """Raises `CorruptStore` if a subject, report or column part is missing or outdated. The scans run inside SQLite."""
-    for table in ("subjects", "reports_pointers", "column_parts"):
+    """Raises `CorruptStore` if a subject, command, report or column part is missing or outdated. Runs in SQLite."""
+    for table in ("subjects", "commands", "reports_pointers", "column_parts"):
         term = _TERMS[table].format(row=table)
         [(total,)] = connection.execute(f"SELECT ifnull(sum({term}), 0) FROM {table}")  # noqa: S608 constants
         verify_total(connection, table, total)

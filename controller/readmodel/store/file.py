@@ -9,6 +9,8 @@ a power failure can lose the latest batches, but never part of a batch. Lost bat
 A report changes only a node's actual state. That is stored in a ring table, so that a report does not rewrite the page
 that contains the node's row.
 
+Commands and deliveries have their own table (see `command_rows`).
+
 Every read verifies checksums (see `checksums`), and raises one of `CORRUPTION_ERRORS` if the file is damaged.
 """
 
@@ -28,6 +30,7 @@ from controller.fleet.node_flags import compute_flags
 from controller.fleet.twin.history import Transitions, trim_transitions
 from controller.readmodel.store import checksums, column_parts
 from controller.readmodel.store.checksums import name_seed, read_meta, subject_seed
+from controller.readmodel.store.command_rows import COMMANDS_SCHEMA, StoredCommandRows
 from controller.readmodel.store.compression import ColumnCodec, Compression
 from controller.readmodel.store.connections import ROWS_PER_STATEMENT, StoreConnections
 from controller.readmodel.store.ring_table import RingTable
@@ -35,6 +38,7 @@ from federation.errors import CorruptStore
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE
 from federation.events.codec import EventDecoder, Write
 from federation.rules.packed_columns import Columns, unpack_columns
+from federation.state.commands import CommandRows
 from federation.state.table import Aspects
 from federation.storage.checkpoint import INDEX_PAGE_PREFIX, CheckpointDelta
 from federation.storage.stored_writes import (
@@ -45,7 +49,7 @@ from federation.storage.stored_writes import (
 )
 
 #: Version of the schema, including the encoding of its blobs and flags.
-SCHEMA_VERSION = 11
+SCHEMA_VERSION = 12
 
 #: Subject kinds that can be evicted from memory, because there may be a million of them.
 EVICTABLE_KINDS = frozenset({"nodes"})
@@ -143,6 +147,7 @@ class StoreBatch(NamedTuple):
     subject_count: int
     #: The new reports of stored subjects that are otherwise unchanged, by (domain, subject).
     reports: Mapping[tuple[str, str], Write] = {}
+    commands: CommandRows = {}
 
 
 class StoredSubject(NamedTuple):
@@ -249,12 +254,17 @@ class StoreFile:
     def __init__(self, path: Path) -> None:
         self.path = path
         self._connections = StoreConnections(path)
+        self.commands = StoredCommandRows(self._connections)
         self._codec = ColumnCodec("dictionary")
         self._reports = RingTable("reports", self._connections)
         self._domains: dict[str, int] = {}
         self._decoder = EventDecoder()
         self._schema = (
-            _SCHEMA + checksums.TOTALS_SCHEMA + self._reports.schema + column_parts.SCHEMA
+            _SCHEMA
+            + checksums.TOTALS_SCHEMA
+            + self._reports.schema
+            + column_parts.SCHEMA
+            + COMMANDS_SCHEMA
         )
         #: Subjects are never deleted, so their row IDs run from 1 to this number.
         self._subject_count = 0
@@ -440,6 +450,7 @@ class StoreFile:
             yield True
         for _ in column_parts.iter_verified_parts(self._connections.writer):
             yield True
+        yield from self.commands.scrub()
         name = INDEX_PAGE_PREFIX
         while rows := self._connections.writer.execute(
             "SELECT name, checksum, data FROM parts WHERE name > ? AND name < ? ORDER BY name LIMIT ?",
@@ -469,6 +480,7 @@ class StoreFile:
                 for history_key, new_writes in batch.histories.items()
             )
             self._connections.write_rows(_PUT_HISTORIES, histories)
+            self.commands.put(batch.commands)
             encoded = ((name, encode()) for name, encode in batch.parts.encode.items())
             for name, data in chain(batch.parts.put.items(), encoded):
                 packed = self._codec.writer.pack(data)

@@ -31,7 +31,7 @@ WHERE pinned ORDER BY subjects.id
 
 
 def read_stored_state(path: Path, state: FederationState) -> None:
-    """Loads everything except nodes from the store into an empty state. The store lags the log by a few seconds.
+    """Loads everything except nodes and commands into an empty state. The store lags the log by a few seconds.
 
     Raises:
         StoreError: If the file is missing, corrupt or incompatible.

@@ -44,6 +44,7 @@ from federation.events.codec import ASPECTS, Write
 from federation.events.identifiers import Aspect
 from federation.rules.packed_columns import Columns
 from federation.state.applied import AppliedCommit
+from federation.state.commands import Gap, ListedRow, RowKey
 from federation.state.state import FederationState
 from federation.state.table import Aspects
 from federation.storage.checkpoint import CheckpointRecorder
@@ -108,7 +109,7 @@ class ColumnSource(Protocol):
 
 
 class Store:
-    """A replica's state store. Implements `ColdSubjects` for the replica's state."""
+    """A replica's state store. Implements `ColdSubjects` and `SavedCommands` for the replica's state."""
 
     def __init__(
         self,
@@ -200,6 +201,7 @@ class Store:
             await self._run_in_thread(lambda: self._file.recreate(provenance))
             position = None
         self._state.table.attach(self)
+        self._state.table.commands.attach(self)
         self._histories.attach(self.transitions)
         if position is not None:
             self._position, self._written_offset = position, position.next_offset
@@ -321,6 +323,21 @@ class Store:
             raise self._mark_corrupt(CorruptStore(f"{subject} is missing"))
         return writes
 
+    def load_command(self, key: RowKey) -> Aspects | Gap:
+        """See `SavedCommands.load_command`. Raises `StoreFileCorrupt`."""
+        try:
+            row = self._file.commands.load(key)
+            return row if isinstance(row, Gap) else unpack_aspects(row, self._state.decoder)
+        except CORRUPTION_ERRORS as error:
+            raise self._mark_corrupt(error) from error
+
+    def scan_commands(self, group: str) -> Iterator[ListedRow]:
+        """See `SavedCommands.scan_commands`. Raises `StoreFileCorrupt`."""
+        try:
+            yield from self._file.commands.scan(group)
+        except CORRUPTION_ERRORS as error:
+            raise self._mark_corrupt(error) from error
+
     def _is_stored_node(self, domain: str, subject: str) -> bool:
         is_evicted = self._state.table.mark(domain, subject) is not None
         return is_evicted or (domain, subject) in self._clean_subjects
@@ -424,6 +441,7 @@ class Store:
             self._column_source.collect_changes() if self._column_source else ColumnChanges(),
             self._count_subjects(),
             dict(self._unsaved_reports),
+            table.commands.take_unsaved(),
         )
 
     def _count_subjects(self) -> int:
@@ -457,6 +475,7 @@ class Store:
             if self._unsaved_reports.get(subject_key) is report:
                 del self._unsaved_reports[subject_key]
         self._histories.mark_saved()
+        self._state.table.commands.mark_saved()
         self._recorder.evict_index_pages(self._load_index_page)
         for subject_key, flags in flags_by_subject.items():
             if subject_key[1].partition("/")[0] in EVICTABLE_KINDS:

@@ -123,7 +123,9 @@ class PendingChanges:
             product(subtree, _LOCAL_COLLECTIONS),
             product((*ancestors, *subtree), _INHERITED_COLLECTIONS),
         )
-        async for scope in iter_in_slices(filter(state.table.subjects.__contains__, scopes)):
+        async for scope in iter_in_slices(scopes):
+            if not any(state.iter_subjects(*scope)):
+                continue
             async for change in iter_in_slices(await self._list_changes(*scope)):
                 if change.sequence <= positions.get(change.stream, 0):
                     continue

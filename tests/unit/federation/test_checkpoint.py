@@ -36,12 +36,11 @@ def fresh_of(controller: MemoryController) -> FederationState:
 
 def etags(state: FederationState) -> dict[tuple[str, str], str]:
     found = {}
-    for (domain, _), subjects in state.table.subjects.items():
-        for subject in subjects:
-            aspects = sorted(state.table.peek(domain, subject))
-            found[domain, subject] = compute_resource_etag(
-                state, get_siblings_by_key(state, domain, subject, aspects)
-            )
+    for domain, subject in state.table.iter_all_subjects():
+        aspects = sorted(state.table.peek(domain, subject))
+        found[domain, subject] = compute_resource_etag(
+            state, get_siblings_by_key(state, domain, subject, aspects)
+        )
     return found
 
 

@@ -93,10 +93,10 @@ class CommandFailureTracker(Tracker):
 
     def all_sources(self) -> Iterator[str]:
         """Yields all command deliveries."""
-        for domain in list(get_authority_table(self.state_view).records):
-            for subject in committed_state(self.state_view).iter_subjects(domain, "commands"):
-                if subject.count("/") == 2:
-                    yield f"{domain}/{subject}"
+        commands = committed_state(self.state_view).table.commands
+        for domain in commands.list_domains():
+            if domain in get_authority_table(self.state_view).records:
+                yield from (f"{domain}/{subject}" for subject in commands.iter_deliveries(domain))
 
     def owning_source(self, source: str) -> str:
         """Returns the command that a delivery belongs to."""

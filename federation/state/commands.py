@@ -1,0 +1,207 @@
+"""The values of commands and their deliveries, which accumulate for as long as a fleet exists.
+
+A cold node keeps its name in memory, but a stored command keeps nothing. The indexes of commands are therefore stored
+too. Values and indexes are rows of one sorted table, whose key is a *group* and a name. For example, a command to the
+node n1 in the domain zone has these rows:
+
+    group                   name             value
+    commands zone           commands/c7      the command and its cancellation
+    deliveries zone         commands/c7/n1   the delivery
+    domains                 zone
+    domains commands/c7     zone
+
+Rows are never deleted. A changed row stays in memory until the store has saved it, or permanently without a store.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import OrderedDict
+from collections.abc import Iterator, Mapping
+from itertools import groupby
+from operator import itemgetter
+from typing import Final, NamedTuple, Protocol
+
+from federation.events.aspects import COMMAND
+from federation.events.identifiers import Aspect
+from federation.events.merge import Siblings
+
+#: The prefix of the subjects of commands ("commands/{id}") and deliveries ("commands/{id}/{node}").
+COMMAND_PREFIX: Final = "commands/"
+
+#: Size of the cache of saved rows. It holds the deliveries of about five commands with 10,000 targets each.
+MAX_CACHED_BYTES = 64 * 1024 * 1024
+
+#: Approximate memory usage of a decoded write, in addition to its event.
+WRITE_OVERHEAD_BYTES: Final = 1024
+
+_Values = dict[Aspect, Siblings]
+
+#: See `format_row_key`.
+RowKey = str
+
+#: Values by group and name.
+CommandRows = Mapping[str, Mapping[str, _Values]]
+
+#: A row's name and its `get_issue_timestamp`.
+ListedRow = tuple[str, int | None]
+
+
+class Gap(NamedTuple):
+    """The keys between two adjacent stored rows. A bound is None at either end of the table."""
+
+    after: RowKey | None
+    before: RowKey | None
+
+    def covers(self, key: RowKey) -> bool:
+        """Returns whether `key` lies strictly between the two rows."""
+        after, before = self
+        return (after is None or after < key) and (before is None or key < before)
+
+
+class SavedCommands(Protocol):
+    """The store of the rows that `CommandTable.take_unsaved` has returned."""
+
+    def load_command(self, key: RowKey) -> _Values | Gap:
+        """Returns a row's value, or the gap around `key` if there is no such row."""
+
+    def scan_commands(self, group: str) -> Iterator[ListedRow]:
+        """Yields a group's rows in name order. Rows that are saved during the scan may be omitted."""
+
+
+class CommandTable:
+    """The part of the `SubjectTable` that holds commands and deliveries. Reads can raise the store's errors."""
+
+    def __init__(self) -> None:
+        self._store: SavedCommands | None = None
+        self._unsaved: dict[str, dict[str, _Values]] = {}
+        self._saving: CommandRows = {}
+        #: Saved values, least recently used first.
+        self._cache: OrderedDict[RowKey, _Values] = OrderedDict()
+        self._cached_bytes = 0
+        #: The result of the last miss. All deliveries of a new command lie in one gap, so they need only one read.
+        self._gap: Gap | None = None
+
+    def attach(self, store: SavedCommands) -> None:
+        """Sets the store that holds the saved rows."""
+        self._store = store
+
+    def get_aspects(self, domain: str, subject: str) -> _Values:
+        """Returns the values of a command or delivery, which are empty if it is unknown. Do not modify the result."""
+        group = _get_group(domain, subject)
+        for groups in (self._unsaved, self._saving):
+            if group in groups and (aspects := groups[group].get(subject)) is not None:
+                return aspects
+        return self._load(format_row_key(group, subject))
+
+    def mutable_aspects(self, domain: str, subject: str) -> _Values:
+        """Returns the values of a command or delivery, which the caller may modify until the next `take_unsaved`."""
+        rows = self._unsaved.setdefault(_get_group(domain, subject), {})
+        if subject not in rows:
+            rows[subject] = dict(self.get_aspects(domain, subject))
+            if not rows[subject]:
+                self._unsaved.setdefault("domains", {})[domain] = {}
+                if not _is_delivery(subject):
+                    self._unsaved.setdefault(f"domains {subject}", {})[domain] = {}
+        return rows[subject]
+
+    # Indexes. Names are sorted, and the iterators stay valid across commits.
+
+    def list_domains(self) -> list[str]:
+        """Returns the domains that have commands or deliveries."""
+        return list(self._iter_names("domains"))
+
+    def find_domains(self, subject: str) -> tuple[str, ...]:
+        """Returns the domains that have a command. For a delivery, only its command's domains are considered."""
+        if not _is_delivery(subject):
+            return tuple(self._iter_names(f"domains {subject}"))
+        domains = self.find_domains("/".join(subject.split("/")[:2]))
+        return tuple(domain for domain in domains if self.get_aspects(domain, subject))
+
+    def iter_commands(self, domain: str) -> Iterator[str]:
+        """Yields the subjects of a domain's commands."""
+        return self._iter_names(f"commands {domain}")
+
+    def iter_deliveries(self, domain: str) -> Iterator[str]:
+        """Yields the subjects of a domain's deliveries."""
+        return self._iter_names(f"deliveries {domain}")
+
+    def iter_subjects(self, domain: str) -> Iterator[str]:
+        """Yields the subjects of a domain's commands, and then those of its deliveries."""
+        yield from self.iter_commands(domain)
+        yield from self.iter_deliveries(domain)
+
+    def iter_issued(self, domain: str) -> Iterator[tuple[int, str]]:
+        """Yields the HLC timestamp and the ID of each of a domain's commands, without loading the commands."""
+        for subject, timestamp in self._scan(f"commands {domain}"):
+            if timestamp is not None:
+                yield timestamp, subject.removeprefix(COMMAND_PREFIX)
+
+    def _iter_names(self, group: str) -> Iterator[str]:
+        return (name for name, _ in self._scan(group))
+
+    def _scan(self, group: str) -> Iterator[ListedRow]:
+        changed = {**self._saving.get(group, {}), **self._unsaved.get(group, {})}
+        changed_rows = ((name, get_issue_timestamp(changed[name])) for name in sorted(changed))
+        saved_rows = self._store.scan_commands(group) if self._store is not None else iter(())
+        # The merge is stable, so a changed row precedes its saved version.
+        rows = heapq.merge(changed_rows, saved_rows, key=itemgetter(0))
+        return (next(versions) for _, versions in groupby(rows, itemgetter(0)))
+
+    # Persistence.
+
+    def take_unsaved(self) -> CommandRows:
+        """Returns the changed rows, which any thread may read. Save them and call `mark_saved` before the next call."""
+        self._saving, self._unsaved = self._unsaved, {}
+        return self._saving
+
+    def mark_saved(self) -> None:
+        """Lets the rows returned by `take_unsaved` be evicted, because the store has saved them."""
+        for group, rows in self._saving.items():
+            for name, aspects in rows.items():
+                if aspects:
+                    self._add_to_cache(format_row_key(group, name), aspects)
+        self._saving, self._gap = {}, None
+
+    def _load(self, key: RowKey) -> _Values:
+        if key in self._cache:
+            self._cache.move_to_end(key)
+            return self._cache[key]
+        if self._store is None or (self._gap is not None and self._gap.covers(key)):
+            return {}
+        loaded = self._store.load_command(key)
+        if isinstance(loaded, Gap):
+            self._gap = loaded
+            return {}
+        self._add_to_cache(key, loaded)
+        return loaded
+
+    def _add_to_cache(self, key: RowKey, aspects: _Values) -> None:
+        self._cached_bytes += _estimate_bytes(aspects) - _estimate_bytes(self._cache.pop(key, {}))
+        self._cache[key] = aspects
+        while self._cached_bytes > MAX_CACHED_BYTES:
+            self._cached_bytes -= _estimate_bytes(self._cache.popitem(last=False)[1])
+
+
+def format_row_key(group: str, name: str = "") -> RowKey:
+    """Returns a row's key. The length prefix keeps groups apart, whichever names a peer chooses."""
+    return f"{len(group)} {group} {name}"
+
+
+def get_issue_timestamp(aspects: _Values) -> int | None:
+    """Returns the HLC timestamp of the latest command record among a row's values, or None if there is none."""
+    return max((write.stamp for write in aspects.get(COMMAND, ())), default=None)
+
+
+def _is_delivery(subject: str) -> bool:
+    return subject.count("/") > 1
+
+
+def _get_group(domain: str, subject: str) -> str:
+    return f"deliveries {domain}" if _is_delivery(subject) else f"commands {domain}"
+
+
+def _estimate_bytes(aspects: _Values) -> int:
+    return sum(
+        WRITE_OVERHEAD_BYTES + len(write.raw) for siblings in aspects.values() for write in siblings
+    )

@@ -1,0 +1,169 @@
+"""Commands that exist only in the store must read as if they were in memory, and must never seem to be missing."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+import tempfile
+from contextlib import closing, suppress
+from itertools import product
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from controller.readmodel.store.command_rows import StoredCommandRows
+from controller.readmodel.store.connections import StoreFileCorrupt
+from federation.events.aspects import COMMAND, DELIVERY
+from federation.state.commands import Gap, RowKey, format_row_key
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import command_pb2
+from tests.clock import virtual_clock
+from tests.examples import examples
+from tests.federation_fixture import ROOT
+from tests.federation_store import contents
+from tests.unit.controller.readmodel.store.opened import Log, Opened, stored
+from tools.lab.waiting import until
+
+COMMANDS = ["commands/a", "commands/a-1", "commands/b", "commands/c"]
+DELIVERIES = list(map("/".join, product(COMMANDS, ("n1", "n2"))))
+SUBJECTS = COMMANDS + DELIVERIES
+
+
+@pytest.fixture(autouse=True)
+def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("federation.state.commands.MAX_CACHED_BYTES", 1500)
+    monkeypatch.setattr("controller.readmodel.store.command_rows.SCAN_PAGE_ROWS", 2)
+
+
+def write(log: Log, *subjects: str) -> None:
+    for subject in subjects:
+        _, command_id, *node = subject.split("/")
+        if node:
+            log.write(subject, DELIVERY, command_pb2.Delivery(command_id=command_id, node=node[0]))
+        else:
+            log.write(subject, COMMAND, facts_pb2.CommandFact(command_id=command_id))
+
+
+async def run_history(path: Path, steps: list[tuple[list[str], str]]) -> None:
+    log, written = Log(), set[str]()
+    replica, replayed = Opened(path, log), log.controller.state
+    await replica.open()
+    try:
+        for subjects, action in steps:
+            write(log, *subjects)
+            written.update(subjects)
+            replica.follow()
+            if action == "save":
+                await wait_until_saved(replica)
+            elif action == "restart":
+                await replica.store.close()
+                replica = Opened(path, log)
+                assert await replica.open() == replayed.next_offset
+            table = replica.state.table
+            for subject in (*subjects, *SUBJECTS):
+                assert table.peek(ROOT, subject) == replayed.table.peek(ROOT, subject)
+            assert sorted(table.commands.iter_subjects(ROOT)) == sorted(written)
+            assert list(table.commands.iter_issued(ROOT)) == [
+                (record.stamp, record.body().command_id)
+                for subject in COMMANDS
+                for record in replayed.table.peek(ROOT, subject).get(COMMAND, ())
+            ]
+            assert contents(replica.state) == contents(replayed)
+        await replica.store.scrub()
+    finally:
+        await replica.store.close()
+
+
+async def wait_until_saved(replica: Opened) -> None:
+    await until(lambda: replica.store.durable_to == replica.state.next_offset, "the checkpoint")
+
+
+@examples(percent=30)
+@given(
+    st.lists(
+        st.tuples(
+            st.lists(st.sampled_from(SUBJECTS), max_size=6),
+            st.sampled_from(["save", "restart", "read"]),
+        ),
+        min_size=4,
+        max_size=8,
+    )
+)
+def test_stored_commands_match_a_replay(steps: list[tuple[list[str], str]]) -> None:
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        asyncio.Runner() as runner,
+        virtual_clock(runner.get_loop()) as clock,
+    ):
+        clock.run(run_history(Path(directory) / "store.sqlite", steps))
+
+
+async def test_write_during_a_checkpoint_does_not_change_that_checkpoint(log: Log) -> None:
+    commands = log.controller.state.table.commands
+    write(log, "commands/a")
+    first = dict(commands.get_aspects(ROOT, "commands/a"))
+    saving = commands.take_unsaved()
+    assert commands.get_aspects(ROOT, "commands/a") == first
+    assert commands.find_domains("commands/a") == (ROOT,)
+
+    write(log, "commands/a")
+    commands.mark_saved()
+
+    assert saving[f"commands {ROOT}"]["commands/a"] == first
+    assert commands.get_aspects(ROOT, "commands/a") != first
+
+
+async def test_deliveries_of_a_new_command_need_one_read(
+    opened: Opened, log: Log, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write(log, *SUBJECTS)
+    opened.follow()
+    await wait_until_saved(opened)
+    load, reads = StoredCommandRows.load, []
+
+    def count_read(rows: StoredCommandRows, key: RowKey) -> bytes | Gap:
+        reads.append(key)
+        return load(rows, key)
+
+    monkeypatch.setattr(StoredCommandRows, "load", count_read)
+    write(log, *(f"commands/b2/n{number}" for number in range(20)))
+    opened.follow()
+
+    assert len(reads) == 1
+
+
+@pytest.mark.parametrize("first_byte", [b"0", b"z"])
+async def test_damaged_key_never_hides_a_row(path: Path, log: Log, first_byte: bytes) -> None:
+    write(log, *SUBJECTS)
+    await stored(path, log)
+    intact = await asyncio.to_thread(path.read_bytes)
+
+    for number, damaged in enumerate(DELIVERIES):
+        key, copy = (
+            format_row_key(f"deliveries {ROOT}", damaged).encode(),
+            path.with_stem(str(number)),
+        )
+        copy.write_bytes(intact.replace(key, first_byte + key[1:]))
+        replica = Opened(copy, log)
+        await replica.open()
+        for subject in SUBJECTS:
+            with suppress(StoreFileCorrupt):
+                assert replica.state.table.peek(ROOT, subject)
+        with pytest.raises(StoreFileCorrupt):
+            list(replica.state.table.commands.iter_deliveries(ROOT))
+        with pytest.raises(StoreFileCorrupt):
+            await replica.store.scrub()
+        await replica.store.close()
+
+
+async def test_lost_row_is_found_at_startup(path: Path, log: Log) -> None:
+    write(log, *SUBJECTS)
+    await stored(path, log)
+    with closing(sqlite3.connect(path)) as connection, connection:
+        connection.execute("DELETE FROM commands WHERE key LIKE '%commands/b/n1'")
+
+    replica = Opened(path, log)
+    assert await replica.open() == 0
+    await replica.store.close()
