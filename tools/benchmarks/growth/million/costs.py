@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from souverix.v1 import controller_pb2
 from tools.benchmarks.deployment import cpu_s, used_cores
 from tools.benchmarks.growth.common import TIMEOUT_S, Figures
+from tools.benchmarks.growth.million import rollout
 from tools.benchmarks.growth.million.bulk_zone import BulkZone
 from tools.benchmarks.growth.million.copies import copy_nodes
 from tools.benchmarks.growth.million.fleet import RESTING_S, Fleet, start_fleet
@@ -20,7 +21,15 @@ from tools.benchmarks.reports import ROOT
 from tools.benchmarks.resident import peak_resident_mib
 from tools.lab.processes import RunningProcess
 
-FIGURES = ("standby_s", "crash_s", "report_us", "steady_cores", "restart_s", "policy_s")
+FIGURES = (
+    "standby_s",
+    "crash_s",
+    "report_us",
+    "steady_cores",
+    "restart_s",
+    "policy_s",
+    "rollout_us",
+)
 
 #: An agent's default interval between inspections. Every inspection finds changed gauges.
 REPORT_INTERVAL_S = 300
@@ -39,6 +48,7 @@ def measure(
     report_nodes: int = 100_000,
     stored_zones: int = 100,
     stored_nodes: int = 1_000_000,
+    rollout_nodes: int = 10_000,
     load_s: float = 20.0,
     steady_s: float = 60.0,
     rest_s: float = 300.0,
@@ -53,6 +63,7 @@ def measure(
         report_nodes: The size to which that fleet then grows for `report_us` and `steady_cores`.
         stored_zones: The number of zones for `stored_nodes`.
         stored_nodes: The fleet size for `restart_s` and `policy_s`.
+        rollout_nodes: The fleet size for `rollout_us`.
         load_s: The duration of the load for `report_us`. The same reports precede the crash, at twice the rate.
         steady_s: How long the idle root and the steady load are each measured.
         rest_s: The longest wait for the root's background work between steps.
@@ -87,6 +98,8 @@ def measure(
             if "policy_s" in selected:
                 yield from _measure_policy(stored_fleet, rest_s, cutoff_s)
             yield "stored_peak_mib", peak_resident_mib(stored_fleet.root.pid)
+    if "rollout_us" in selected:
+        yield from rollout.measure(rollout_nodes)
 
 
 class _CpuMeter:
