@@ -217,8 +217,9 @@ async def serve(config: ControllerConfig, config_file: Path | None = None) -> No
             if isinstance(restart, StoreFileCorrupt):
                 if time.monotonic() - repaired_s < MIN_REPAIR_INTERVAL_S:
                     raise
-                # Force a replay, because a failing disk may not have stored the corruption marker.
-                known_invalidations, repaired_s = KnownInvalidations(), time.monotonic()
+                repaired_s = time.monotonic()
+                if not restart.is_marked:
+                    known_invalidations = KnownInvalidations()  # Forces a replay.
             task = asyncio.current_task()
             if task is not None:
                 task.uncancel()

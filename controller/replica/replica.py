@@ -398,6 +398,7 @@ class Replica:
         await self._replay()
         if not self.state.validity.is_final:
             raise RebuildRequired(self.state.validity.invalidations_to_preload())
+        await self.store.snapshots.finish_replay()
         check_roots(self.state, self.config)
         check_parent(self.config, self.state)
         self.incarnation = await self.continuity.choose_incarnation(continuity)

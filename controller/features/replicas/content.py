@@ -1,4 +1,4 @@
-"""ContentService: serves blobs, payloads and log archive segments to this controller's other replicas."""
+"""ContentService: serves blobs, payloads, archive segments and store snapshots to this controller's other replicas."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.fleet.attention.signals import ContentReplicationSignal
+from controller.readmodel.store.snapshots import SnapshotError
 from controller.replica.blobs import BlobStore, ChunkMissing, InvalidChunk
 from controller.replica.content_feed import PAGE_ITEMS, ContentFeed, Item
 from controller.replica.replica import Replica
@@ -19,7 +20,7 @@ from controller.sync.content.replicated_payloads import ReplicatedPayloads
 from controller.sync.feeds import FeedExchange
 from federation.errors import InvalidField, NotFound, WrongState
 from souverix.internal.v1 import content_pb2
-from souverix.payloads.files import CHUNK_BYTES, run_disk_io
+from souverix.payloads.files import CHUNK_BYTES, PayloadChunks, run_disk_io
 
 #: How long a replica may be missing content before an attention item is raised. Longer than a restart takes.
 NOTICE_AFTER_S = 120.0
@@ -86,12 +87,18 @@ class ContentMethods(ServicePart):
     async def download_content(
         self, request: content_pb2.DownloadContentRequest, caller: Caller
     ) -> AsyncIterator[content_pb2.DownloadContentResponse]:
-        """Streams a payload, blob chunk or archive segment.
+        """Streams a payload, blob chunk, archive segment or state store snapshot.
 
         Raises `NotFound` if this replica does not have it, and `PayloadError`, `LogError` or `OSError` if it cannot be
         read.
         """
         self._require_replica(caller)
+        if request.HasField("store_snapshot"):
+            # This is no heartbeat: uploads must not wait for a replica that has not started yet.
+            async with aclosing(self._read_snapshot(request.store_snapshot)) as chunks:
+                async for _, data, size_bytes in chunks:
+                    yield content_pb2.DownloadContentResponse(data=data, size_bytes=size_bytes)
+            return
         self._record_activity(request.replica, for_blobs=bool(request.chunk))
         if request.payload and (await self._payloads.stat(request.payload)).uploaded:
             async with aclosing(self._payloads.read(request.payload, request.offset)) as chunks:
@@ -103,6 +110,15 @@ class ContentMethods(ServicePart):
         for start in range(0, len(data), CHUNK_BYTES):
             chunk = data[start : start + CHUNK_BYTES]
             yield content_pb2.DownloadContentResponse(data=chunk, size_bytes=len(data))
+
+    async def _read_snapshot(self, query: content_pb2.StoreSnapshotQuery) -> PayloadChunks:
+        try:
+            chunks = self._replica.store.export_snapshot(query.format_digest, query.after_offset)
+            async with aclosing(chunks):
+                async for chunk in chunks:
+                    yield chunk
+        except SnapshotError as error:
+            raise NotFound(f"the source cannot provide a snapshot: {error}") from error
 
     async def _read_segment_or_chunk(self, request: content_pb2.DownloadContentRequest) -> bytes:
         log = self._replica.log

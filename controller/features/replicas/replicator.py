@@ -2,6 +2,8 @@
 
 Each replica polls every other replica for new content, and each request acknowledges the previous response. A replica
 that may have missed additions also scans the source's full index. All content is verified against its digest.
+
+A starting replica that is far behind the log also downloads a snapshot of the state store.
 """
 
 from __future__ import annotations
@@ -19,10 +21,11 @@ from controller.eventlog.errors import LogError
 from controller.fleet.enrollment.errors import CaUnavailable
 from controller.pki.issuing import Issuer
 from controller.pki.key_store import CA_ENTRY
+from controller.readmodel.store.snapshots import LocalStore, SnapshotError
 from controller.replica.blobs import BlobStore, BlobStoreError
 from controller.replica.content_feed import Item
 from controller.replica.directory import ReplicaDirectory
-from controller.replica.replica import Replica
+from controller.replica.replica import REPLAY_READ_BYTES, Replica
 from controller.scheduling.tasks import cancel_and_wait
 from controller.sync.content.replicated_payloads import ReplicatedPayloads, sort_deletions_first
 from controller.sync.feeds import FeedExchange
@@ -50,6 +53,17 @@ CONNECT_TIMEOUT_S = 5.0
 #: Timeout for each message, in seconds. It is long because a sender that resumes a payload first rereads the part
 #: already sent.
 MESSAGE_TIMEOUT_S = 60.0
+
+#: Timeout for each message of a snapshot, in seconds. The source copies its whole store before the first message.
+#: Keepalives detect a dead source much sooner.
+SNAPSHOT_TIMEOUT_S = 300.0
+
+#: A shorter backlog of commits is always replayed, which takes at most a few seconds.
+MIN_SNAPSHOT_BACKLOG_BYTES = 1024 * 1024
+
+#: A backlog below this fraction of the local store's size is also replayed. Per byte, a replay is much slower than a
+#: copy.
+MIN_SNAPSHOT_BACKLOG_FRACTION = 0.02
 
 _STORES = (content_pb2.CONTENT_STORE_BLOBS, content_pb2.CONTENT_STORE_PAYLOADS)
 _LINK_ERRORS = (grpc.aio.AioRpcError, TimeoutError)
@@ -124,6 +138,60 @@ class ContentReplicator:
                     stub = content_pb2_grpc.ContentServiceStub(connection.channel)
                     return await self._download(stub, commit=commit)
         return None
+
+    async def offer_snapshots(self, store: LocalStore) -> AsyncGenerator[tuple[str, PayloadChunks]]:
+        """Implements `SnapshotSource`. Offers every live replica, unless replaying the log is faster."""
+        log = self._replica.log
+        try:
+            live_ids = await self._directory.get_live_replicas() - {self._replica_id}
+            if not live_ids or not await self._is_far_behind(store):
+                return
+            if isinstance(log, ArchivedLog):
+                # A replica that is up must survive the loss of the others, and a revocation replays the whole log.
+                await log.fetch_back_to(0)
+            peers = await self._refresh_peers()
+            await self._replica.keys.fetch()
+        except LogError:
+            return  # The replay reports the error if it persists.
+        query = content_pb2.StoreSnapshotQuery(
+            format_digest=store.format_digest, after_offset=store.next_offset
+        )
+        for replica_id, address in peers.items():
+            if address and replica_id in live_ids:
+                yield replica_id, self._download_snapshot(address, query)
+
+    async def _is_far_behind(self, store: LocalStore) -> bool:
+        """Returns whether the commits that `store` lacks justify a snapshot. Raises `LogError`."""
+        offset = store.next_offset
+        remaining_bytes = max(
+            MIN_SNAPSHOT_BACKLOG_BYTES, int(MIN_SNAPSHOT_BACKLOG_FRACTION * store.size_bytes)
+        )
+        end_offset = (await self._replica.log.head()).next_offset
+        while remaining_bytes > 0 and offset < end_offset:
+            commits = await self._replica.log.read(offset, min(remaining_bytes, REPLAY_READ_BYTES))
+            if not commits:  # The log was rolled back.
+                break
+            offset += len(commits)
+            remaining_bytes -= sum(len(data) for _, data in commits)
+        return remaining_bytes <= 0
+
+    async def _download_snapshot(
+        self, address: str, query: content_pb2.StoreSnapshotQuery
+    ) -> PayloadChunks:
+        try:
+            async with (
+                Dialer(OPTIONS) as dialer,
+                await self._connect(dialer, address) as connection,
+            ):
+                stub = content_pb2_grpc.ContentServiceStub(connection.channel)
+                chunks = self._download_chunks(stub, store_snapshot=query)
+                async with aclosing(chunks):
+                    async for chunk in chunks:
+                        yield chunk
+        except _LINK_ERRORS as error:
+            raise SnapshotError(_format_link_error(error)) from error
+        except PayloadNotFound as error:
+            raise SnapshotError(str(error)) from error
 
     async def _backfill_archive(self) -> None:
         """Downloads the older archive segments that replay skipped, so that this replica has a complete archive."""
@@ -239,7 +307,7 @@ class ContentReplicator:
     async def _copy_index(self, stub: Any, source: str, store: Any) -> None:
         """Copies all missing content listed in the source replica's full index."""
         call = stub.DownloadIndex(content_pb2.DownloadIndexRequest(store=store))
-        async with aclosing(_read_with_timeout(call)) as pages:
+        async with aclosing(_read_with_timeout(call, MESSAGE_TIMEOUT_S)) as pages:
             async for page in pages:
                 await self._copy(stub, store, page.items)
         is_payloads = store == content_pb2.CONTENT_STORE_PAYLOADS
@@ -271,8 +339,9 @@ class ContentReplicator:
         call = stub.DownloadContent(
             content_pb2.DownloadContentRequest(replica=self._replica_id, **file)
         )
+        timeout_s = SNAPSHOT_TIMEOUT_S if "store_snapshot" in file else MESSAGE_TIMEOUT_S
         try:
-            async with aclosing(_read_with_timeout(call)) as messages:
+            async with aclosing(_read_with_timeout(call, timeout_s)) as messages:
                 async for message in messages:
                     yield PayloadChunk(0, message.data, message.size_bytes)
         except grpc.aio.AioRpcError as error:
@@ -285,12 +354,10 @@ def _format_link_error(error: grpc.aio.AioRpcError | TimeoutError) -> str:
     return "timed out" if isinstance(error, TimeoutError) else str(error.details())
 
 
-async def _read_with_timeout(call: Any) -> AsyncGenerator[Any]:
+async def _read_with_timeout(call: Any, timeout_s: float) -> AsyncGenerator[Any]:
     """Yields the messages from a streaming RPC, with a timeout per message rather than an overall deadline."""
     try:
-        while (
-            message := await asyncio.wait_for(call.read(), MESSAGE_TIMEOUT_S)
-        ) is not grpc.aio.EOF:
+        while (message := await asyncio.wait_for(call.read(), timeout_s)) is not grpc.aio.EOF:
             yield message
     finally:
         call.cancel()

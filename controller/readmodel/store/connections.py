@@ -32,12 +32,16 @@ class StoreInUse(StoreError):
 
 
 class StoreFileCorrupt(StoreError, CheckpointCorrupt):
-    """Raised when the store file is corrupt. The replica must restart, which rebuilds the file from the log."""
+    """Raised when the store file is corrupt. The replica must restart, which replaces the file.
 
-    def __init__(self, path: Path, error: Exception) -> None:
+    `is_marked` is false if the disk failed to store the marker that makes the next start discard the file.
+    """
+
+    def __init__(self, path: Path, error: Exception, *, is_marked: bool) -> None:
         super().__init__(
-            f"state store {path} is corrupt: {error}; the replica restarts to rebuild it from the event log"
+            f"state store {path} is corrupt: {error}; the replica restarts to rebuild it"
         )
+        self.is_marked = is_marked
 
 
 #: An 8 KiB page fits ten node rows with little wasted space.
@@ -102,6 +106,8 @@ class StoreConnections:
 
     def lock(self) -> None:
         """Acquires the file lock. Raises `StoreInUse` if another process holds it, or `OSError` on an I/O error."""
+        if self._lock >= 0:
+            return
         file = self._path.with_name(self._path.name + ".lock")
         try:
             lock = os.open(file, os.O_RDWR | os.O_CREAT, 0o600)

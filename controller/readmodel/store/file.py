@@ -47,6 +47,7 @@ from federation.storage.stored_writes import (
     pack_write,
     unpack_history,
 )
+from souverix.trust.durable_files import sync_directory
 
 #: Version of the schema, including the encoding of its blobs and flags.
 SCHEMA_VERSION = 12
@@ -313,10 +314,22 @@ class StoreFile:
             self._connections.close()
             self._create(provenance, self._connections.open_in_memory)
 
-    def mark_corrupt(self) -> None:
-        """Marks the file as corrupt (best effort), so that it is rebuilt at the next startup."""
+    def replace_with(self, snapshot: Path) -> None:
+        """Closes the file, and moves a closed, durable database into its place. Raises `OSError`.
+
+        A crash leaves the old database, the new database or none, but never the new one with the old write-ahead log.
+        """
+        self.discard()
+        sync_directory(self.path.parent)
+        snapshot.rename(self.path)
+        sync_directory(self.path.parent)
+
+    def mark_corrupt(self) -> bool:
+        """Marks the file as corrupt, so that it is rebuilt at the next startup. Returns False if that fails."""
         with suppress(OSError):
             self._corruption_marker.touch()
+            return True
+        return False
 
     def close(self) -> None:
         """Closes and unlocks the file."""
@@ -432,6 +445,12 @@ class StoreFile:
         seeds = checksums.subject_seeds(domains, subjects)
         checksums.verify_column("keys", repeat(b""), seeds, stored_seeds)
         return _SubjectPage(ids, domains, subjects, seeds, values)
+
+    def verify_structure(self) -> None:
+        """Raises `CorruptStore` if an index or the list of free pages is damaged, which `scrub` cannot detect."""
+        [(result,)] = self._connections.writer.execute("PRAGMA integrity_check(1)")
+        if result != "ok":
+            raise CorruptStore(result)
 
     def scrub(self, page_rows: int) -> Iterator[bool]:
         """Verifies every stored value. Yields True between pages, where the caller may write a batch."""

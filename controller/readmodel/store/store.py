@@ -1,6 +1,7 @@
 """Persists the replicated state behind the event log, and evicts inactive subjects and old index pages from memory.
 
 The event log is the source of truth. A store file that fails its checksums or does not match the log is discarded.
+Other replicas can start from a copy of the file (see `snapshots`), so it must contain only data derived from the log.
 
 Between two commits, the event loop collects a batch by copying references. A worker thread then writes the batch. A
 subject is only evicted once it is fully persisted, and never while a commit is being applied.
@@ -19,7 +20,7 @@ import time
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Protocol, TypeVar
 
@@ -38,6 +39,7 @@ from controller.readmodel.store.file import (
     StoredSubject,
     StoreFile,
 )
+from controller.readmodel.store.snapshots import SnapshotError, Snapshots, digest_format
 from federation.errors import CorruptStore
 from federation.events.aspects import ACTUAL_STATE
 from federation.events.codec import ASPECTS, Write
@@ -50,6 +52,7 @@ from federation.state.table import Aspects
 from federation.storage.checkpoint import CheckpointRecorder
 from federation.storage.checkpoint_restore import restore
 from federation.storage.stored_writes import unpack_aspects, unpack_history, unpack_write
+from souverix.payloads.files import PayloadChunks
 from souverix.tasks import spawn
 
 _log = logging.getLogger(__name__)
@@ -120,6 +123,8 @@ class Store:
         max_hot_subjects: int = MAX_HOT_SUBJECTS,
     ) -> None:
         self._file = StoreFile(path)
+        self.snapshots = Snapshots(self._file)
+        self._format_digest = b""
         self._state = state
         self._histories = histories
         self._max_hot = max_hot_subjects
@@ -167,10 +172,12 @@ class Store:
     ) -> LogPosition | None:
         """Opens the store, and restores the state from it if it matches the event log.
 
+        A file that is unusable or far behind is first replaced with a snapshot, if `snapshots.source` offers one.
+
         Args:
             nonce: The nonce that identifies the event log.
             hash_before: Returns the log hash before a given offset.
-            rebuild: If True, discard the file even if it matches.
+            rebuild: If True, discard the file even if it matches, and use no snapshot.
 
         Returns:
             The position from which to replay the log, or None to replay all of it.
@@ -183,23 +190,10 @@ class Store:
         provenance = Provenance(
             nonce, self._state.controller, roots.fingerprint, MERGE_RULES_DIGEST
         )
-        try:
-            position = await self._run_in_thread(lambda: self._file.open(provenance))
-            rebuild_reason = "" if position is not None else "no compatible state store found"
-        except CorruptStore as error:
-            position, rebuild_reason = None, self._report_corruption(error)
-        if position is not None and not await _is_in_log(position, hash_before):
-            rebuild_reason = "state store does not match the event log"
-        if rebuild:
-            rebuild_reason = "full replay of the log required"
-        if not rebuild_reason:
-            try:
-                await self._restore()
-            except CORRUPTION_ERRORS as error:
-                rebuild_reason = self._report_corruption(error)
-        if rebuild_reason:
-            await self._run_in_thread(lambda: self._file.recreate(provenance))
-            position = None
+        self._format_digest = digest_format(provenance)
+        position, rebuild_reason = await self._load(
+            provenance, partial(_is_in_log, hash_before=hash_before), rebuild=rebuild
+        )
         self._state.table.attach(self)
         self._state.table.commands.attach(self)
         self._histories.attach(self.transitions)
@@ -267,6 +261,20 @@ class Store:
         self._position = LogPosition(applied.offset + 1, log_hash)
         if len(changed_subjects) >= BATCH_SUBJECTS:
             self._wake_event.set()
+
+    def export_snapshot(self, format_digest: bytes, after_offset: int) -> PayloadChunks:
+        """Returns a snapshot for a replica whose own store has the given format and log offset.
+
+        Raises:
+            SnapshotError: If that replica could not use the snapshot. Reading the snapshot can also raise it.
+            StoreFileCorrupt: If the store was found to be corrupt.
+        """
+        self.raise_if_corrupt()
+        if format_digest != self._format_digest:
+            raise SnapshotError("the replicas have different store formats, logs or root keys")
+        if self._written_offset <= after_offset:
+            raise SnapshotError(f"the source has stored only {self._written_offset} commits")
+        return self.snapshots.export()
 
     # Reads for the replication core and node histories.
 
@@ -498,6 +506,50 @@ class Store:
 
     # Startup.
 
+    async def _load(
+        self,
+        provenance: Provenance,
+        is_in_log: Callable[[LogPosition], Awaitable[bool]],
+        *,
+        rebuild: bool,
+    ) -> tuple[LogPosition | None, str]:
+        """Restores the state from the file or a snapshot. Returns its position, or None and the reason for a replay."""
+        position, rebuild_reason = await self._open_file(provenance, is_in_log)
+        await self._run_in_thread(lambda: self.snapshots.open(require_replay=rebuild))
+        if rebuild:
+            position, rebuild_reason = None, "full replay of the log required"
+        has_snapshot = False
+        # Each pass ends the loop, installs the only snapshot, or finds that the file must be discarded.
+        while True:
+            if position is None:
+                await self._run_in_thread(lambda: self._file.recreate(provenance))
+            offset = position.next_offset if position is not None else 0
+            if not has_snapshot and await self.snapshots.install(provenance, offset, is_in_log):
+                has_snapshot = True
+                position, rebuild_reason = await self._open_file(provenance, is_in_log)
+            elif position is None:
+                return None, rebuild_reason
+            else:
+                try:
+                    await self._restore()
+                    return position, ""
+                except CORRUPTION_ERRORS as error:
+                    position, rebuild_reason = None, self._report_corruption(error)
+
+    async def _open_file(
+        self, provenance: Provenance, is_in_log: Callable[[LogPosition], Awaitable[bool]]
+    ) -> tuple[LogPosition | None, str]:
+        """Opens the file. Returns its position, or None and the reason why the file is unusable."""
+        try:
+            position = await self._run_in_thread(lambda: self._file.open(provenance))
+        except CorruptStore as error:
+            return None, self._report_corruption(error)
+        if position is None:
+            return None, "no compatible state store found"
+        if not await is_in_log(position):
+            return None, "state store does not match the event log"
+        return position, ""
+
     async def _restore(self) -> None:
         state = self._state
         roots = state.keys.roots
@@ -528,7 +580,7 @@ class Store:
     def _report_corruption(self, error: Exception) -> str:
         """Logs the damage, and returns the reason for the rebuild."""
         _log.error(
-            "state store is corrupt; rebuilding it from the event log",
+            "state store is corrupt; rebuilding it",
             extra={"path": str(self._file.path), "error": str(error)},
         )
         return f"failed to read the state store: {error}"
@@ -536,9 +588,9 @@ class Store:
     def _mark_corrupt(self, error: Exception) -> StoreFileCorrupt:
         """Marks the file as corrupt, so that it is rebuilt at the next startup, and returns the error to raise."""
         if self._failure is None:
-            self._failure = StoreFileCorrupt(self._file.path, error)
+            is_marked = self._file.mark_corrupt()
+            self._failure = StoreFileCorrupt(self._file.path, error, is_marked=is_marked)
             self._report_corruption(error)
-            self._file.mark_corrupt()
             self._failed.set()
         return self._failure
 

@@ -183,6 +183,11 @@ async def test_only_replicas_of_the_same_controller_can_copy_content(replicas: R
                 stub.GetAdditions(content_pb2.GetAdditionsRequest(source="r1")),
                 stub.DownloadIndex(content_pb2.DownloadIndexRequest()),
                 stub.DownloadContent(content_pb2.DownloadContentRequest(chunk=digest)),
+                stub.DownloadContent(
+                    content_pb2.DownloadContentRequest(
+                        store_snapshot=content_pb2.StoreSnapshotQuery()
+                    )
+                ),
             ):
                 assert await call.code() == grpc.StatusCode.PERMISSION_DENIED
 

@@ -163,7 +163,7 @@ async def test_unreadable_file_stops_the_process_and_is_recreated(path: Path, lo
     with sqlite3.connect(path) as connection:
         connection.execute("UPDATE subjects SET aspects = x'0942'")
     connection.close()
-    with pytest.raises(StoreFileCorrupt, match="rebuild it from the event log"):
+    with pytest.raises(StoreFileCorrupt, match="restarts to rebuild it"):
         one.state.winner(Key(ROOT, "nodes/n1", NODE_SPEC))
     log.write("nodes/n99", NODE_SPEC, node_pb2.NodeSpec())
     with pytest.raises(StoreFileCorrupt):

@@ -1,0 +1,248 @@
+"""Starting from another replica's snapshot equals a log replay, and a failed transfer falls back to the replay."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import closing
+from pathlib import Path
+from random import Random
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from controller.eventlog import disk
+from controller.readmodel.store import snapshots
+from controller.readmodel.store.connections import PAGE_BYTES
+from controller.readmodel.store.snapshots import LocalStore, SnapshotError, SnapshotSource
+from controller.readmodel.store.store import Store
+from souverix.payloads.files import PayloadChunk, PayloadChunks
+from tests.examples import examples
+from tests.federation_store import contents
+from tests.unit.controller.readmodel import column_checks
+from tests.unit.controller.readmodel.fleets import RandomFleet
+from tests.unit.controller.readmodel.reporting_fleets import ReportingFleet
+from tests.unit.controller.readmodel.store.opened import (
+    NONCE,
+    Log,
+    Opened,
+    damage,
+    distrust,
+    stored,
+)
+from tests.unit.controller.readmodel.test_restored import Life, made_anew
+
+#: Alters a snapshot in transit. `bytes` leaves it intact.
+Fault = Callable[[bytes], bytes]
+
+
+def offer(store: Store, *faults: Fault) -> SnapshotSource:
+    """Returns a source that offers the store's snapshot once for each fault."""
+
+    async def download(local: LocalStore, fault: Fault) -> PayloadChunks:
+        chunks = store.export_snapshot(local.format_digest, local.next_offset)
+        data = b"".join([chunk.data async for chunk in chunks])
+        yield PayloadChunk(0, data[:16], len(data))
+        yield PayloadChunk(16, fault(data)[16:], len(data))
+
+    async def source(local: LocalStore) -> AsyncGenerator[tuple[str, PayloadChunks]]:
+        for fault in faults:
+            yield "peer", download(local, fault)
+
+    return source
+
+
+def disconnect(_: bytes) -> bytes:
+    raise SnapshotError("connection reset")
+
+
+def damage_index(data: bytes) -> bytes:
+    """Changes a subject's name in the index, but not in its row."""
+    pages = (data[start : start + PAGE_BYTES] for start in range(0, len(data), PAGE_BYTES))
+    index_leaf = 10
+    return b"".join(
+        page.replace(b"nodes/n3", b"nodes/x3") if page[0] == index_leaf else page for page in pages
+    )
+
+
+def damage_checkpoint(path: Path) -> None:
+    """Causes damage that shows only when the state is restored."""
+    with closing(sqlite3.connect(path)) as connection, connection:
+        connection.execute("UPDATE parts SET data = x'00' WHERE name = 'position'")
+
+
+@pytest.fixture
+def peer_path(tmp_path: Path) -> Path:
+    (tmp_path / "peer").mkdir()
+    return tmp_path / "peer" / "store.sqlite"
+
+
+@pytest.fixture
+async def old_offset(path: Path, log: Log) -> int:
+    """Creates the local store, and returns its offset."""
+    log.add_nodes(2)
+    await stored(path, log)
+    return len(log.controller.commits)
+
+
+@pytest.fixture
+async def peer(peer_path: Path, log: Log, old_offset: int) -> AsyncIterator[Store]:
+    """A running replica's store, which is ahead of the local store and behind the log."""
+    log.add_nodes(10)
+    await stored(peer_path, log)
+    opened = Opened(peer_path, log)
+    assert await opened.open() > old_offset
+    log.add_nodes(1)
+    yield opened.store
+    await opened.store.close()
+
+
+async def start(path: Path, log: Log, source: SnapshotSource, nonce: bytes = NONCE) -> int:
+    """Starts and stops a replica, checks its state, and returns the offset at which its replay began."""
+    opened = Opened(path, log)
+    opened.store.snapshots.source = source
+    try:
+        offset = await opened.open(nonce)
+        await opened.store.snapshots.finish_replay()
+        assert contents(opened.state) == contents(log.controller.state)
+    finally:
+        await opened.store.close()
+    assert not list(path.parent.glob("**/store-snapshots/*"))
+    return offset
+
+
+@pytest.mark.parametrize("spoil", [Path.touch, Path.unlink, damage, distrust, damage_checkpoint])
+async def test_outdated_or_unusable_store_is_replaced(
+    path: Path, log: Log, peer: Store, spoil: Callable[[Path], None]
+) -> None:
+    spoil(path)
+    assert await start(path, log, offer(peer, bytes)) == peer.durable_to
+
+
+async def test_recent_store_that_fails_to_restore_is_replaced(
+    path: Path, log: Log, peer: Store
+) -> None:
+    await stored(path, log)
+    damage_checkpoint(path)
+    assert await start(path, log, offer(peer, bytes)) == peer.durable_to
+
+
+@pytest.mark.parametrize(
+    ("fault", "error"),
+    [
+        (disconnect, "connection reset"),
+        (lambda data: data[:-PAGE_BYTES], "download ended"),
+        (lambda data: data + b"more", "exceeds its announced size"),
+        (lambda data: data.replace(b"node 7", b"node 8"), "checksum mismatch"),
+        (damage_index, "missing from index"),
+    ],
+)
+async def test_failed_transfer_moves_on_to_the_next_replica(
+    path: Path, log: Log, peer: Store, fault: Fault, error: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert await start(path, log, offer(peer, fault, bytes, disconnect)) == peer.durable_to
+    [warning] = [record for record in caplog.records if record.levelname == "WARNING"]
+    assert error in vars(warning)["error"]
+
+
+async def test_local_store_is_kept_if_every_transfer_fails(
+    path: Path, log: Log, peer: Store, old_offset: int
+) -> None:
+    assert await start(path, log, offer(peer, disconnect, damage_index)) == old_offset
+
+
+@pytest.mark.parametrize("node_count", [3, 20], ids=["shorter", "diverged"])
+async def test_snapshot_from_before_a_restore_is_rejected(
+    tmp_path: Path, peer: Store, node_count: int
+) -> None:
+    path, restored_log = tmp_path / "restored.sqlite", Log()
+    restored_log.add_nodes(1)
+    await stored(path, restored_log)
+    offset = len(restored_log.controller.commits)
+    restored_log.add_nodes(node_count)
+    assert await start(path, restored_log, offer(peer, bytes)) == offset
+
+
+async def test_snapshot_of_another_log_is_rejected(path: Path, log: Log, peer: Store) -> None:
+    assert await start(path, log, offer(peer, bytes), nonce=b"x" * 16) == 0
+
+
+@pytest.mark.parametrize("is_source_full", [False, True])
+async def test_snapshot_never_uses_the_reserved_disk_space(
+    path: Path, log: Log, peer: Store, is_source_full: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def get_disk_space(directory: Path) -> disk.DiskSpace:
+        is_full = (directory != path.parent) == is_source_full
+        return disk.DiskSpace(snapshots.RESERVED_BYTES + 1 if is_full else 2**40, 2**40, False)
+
+    monkeypatch.setattr(disk, "get_disk_space", get_disk_space)
+    assert 0 < await start(path, log, offer(peer, bytes)) < peer.durable_to
+
+
+async def test_required_replay_uses_no_snapshot_even_after_a_restart(
+    path: Path, log: Log, peer: Store
+) -> None:
+    interrupted = Opened(path, log).store
+    interrupted.snapshots.source = offer(peer, bytes)
+    assert await interrupted.open(NONCE, log.hash_before, rebuild=True) is None
+    await interrupted.close()
+
+    assert await start(path, log, offer(peer, bytes)) == 0
+    damage(path)
+    assert await start(path, log, offer(peer, bytes)) == peer.durable_to
+
+
+async def test_writes_during_the_copy_are_neither_blocked_nor_included(
+    path: Path, log: Log, peer: Store, peer_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def write_between_steps(directory: Path, _: int) -> str:
+        if directory == peer_path.parent:
+            damage_checkpoint(peer_path)
+        return ""
+
+    monkeypatch.setattr(snapshots, "SYNC_STEP_BYTES", PAGE_BYTES)
+    monkeypatch.setattr(snapshots, "disk_unwritable_reason", write_between_steps)
+    assert await start(path, log, offer(peer, bytes)) == peer.durable_to
+
+
+@examples(percent=15)
+@given(seed=st.integers(0, 100_000), fleet_type=st.sampled_from([RandomFleet, ReportingFleet]))
+def test_replicas_that_start_from_each_other_match_a_full_replay(
+    tmp_path_factory: pytest.TempPathFactory, seed: int, fleet_type: type[RandomFleet]
+) -> None:
+    paths = [tmp_path_factory.mktemp("replica") / "store.sqlite" for _ in range(2)]
+    asyncio.run(_take_turns(fleet_type(seed, nodes=10), Random(seed), paths))
+
+
+async def _take_turns(fleet: RandomFleet, chance: Random, paths: list[Path]) -> None:
+    """Each replica starts from the running one, whose first transfer has a flipped bit, and then takes over."""
+
+    def flip_bit(data: bytes) -> bytes:
+        damaged = bytearray(data)
+        damaged[chance.randrange(PAGE_BYTES, len(data))] ^= 1 << chance.randrange(8)
+        return bytes(damaged)
+
+    running = Life(paths[0], fleet.controller)
+    await running.begin()
+    for path in (paths[1], *paths):
+        for _ in range(chance.randrange(50)):
+            fleet.step()
+            running.follow()
+            if chance.random() < 0.3:
+                running.live.refresh_slice(chance.randrange(1, 8))
+            if chance.random() < 0.1:
+                await running.write()
+        stored_offset = running.store.durable_to
+        starting = Life(path, fleet.controller)
+        starting.store.snapshots.source = offer(running.store, flip_bit, bytes)
+        await starting.begin()
+        assert starting.store.durable_to >= stored_offset
+        await running.end()
+        running = starting
+    running.settle()
+    assert contents(running.state) == contents(fleet.controller.replayed())
+    await running.end()
+    expected_columns = made_anew(fleet.controller).columns
+    assert column_checks.contents(running.live.columns) == column_checks.contents(expected_columns)
