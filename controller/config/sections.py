@@ -130,8 +130,8 @@ class LogSection:
     #: the archive. The default is one eighth of etcd's default quota, because etcd's database file also contains
     #: uncompacted data and never shrinks on a shared cluster.
     budget_mib: Annotated[float, at_least(1)] = 256.0
-    #: Storage quota to assume for an external etcd that does not report it (3.4 and 3.5), in GiB. Used only for
-    #: warnings. The default matches etcd's default.
+    #: Storage quota to assume for an external etcd that does not report it (3.4 and 3.5), in GiB. Used for warnings,
+    #: and to limit the commits that are retained for lagging replicas. The default matches etcd's default.
     assumed_quota_gib: Annotated[float, at_least(0.01)] = 2.0
     #: Event log archive directory. Replicas on the same host may share it. Defaults to a subdirectory of data_dir.
     archive_dir: str = ""

@@ -15,6 +15,7 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
+from controller.eventlog.disk import get_disk_space
 from controller.replica.content_feed import ContentFeed, Item
 from controller.replica.owners import ContentClaim, Ownership
 from souverix.internal.v1.content_pb2 import CONTENT_KIND_CHUNK
@@ -26,8 +27,11 @@ from souverix.v1 import observation_pb2
 #: Maximum size of a chunk, as defined by the node link's protocol.
 MAX_CHUNK_BYTES = 256 * 1024
 
-#: Maximum total size of the store. It holds 200 KB package lists for 20,000 hosts, and still fits on a zone's disk.
-MAX_STORE_BYTES = 4 * 1024 * 1024 * 1024
+#: The store may use this fraction of its disk, so that a root with a large fleet needs only a larger disk.
+MAX_DISK_FRACTION = 0.25
+
+#: The size limit on a small disk. It holds 200 KB package lists for 20,000 hosts.
+MIN_LIMIT_BYTES = 4 * 1024 * 1024 * 1024
 
 DIGEST_PATTERN = re.compile(r"sha256:[0-9a-f]{64}")
 
@@ -56,7 +60,8 @@ def chunk_digests(blob: observation_pb2.BlobRef) -> list[str]:
 class BlobStore:
     """A directory of content-addressed chunks. Disk operations run in worker threads."""
 
-    def __init__(self, directory: Path, max_bytes: int = MAX_STORE_BYTES) -> None:
+    def __init__(self, directory: Path, max_bytes: int | None = None) -> None:
+        """`max_bytes` limits the total size of the chunks. By default, the limit depends on the size of the disk."""
         #: Wait until new chunks are replicated before committing or acknowledging anything that refers to them.
         self.additions = ContentFeed()
         self.owners = Ownership(directory / "owners", self.additions)
@@ -163,16 +168,22 @@ class BlobStore:
             raise ChunkMissing(f"chunk {digest} was corrupt and has been deleted")
         return data
 
+    def _get_limit_bytes(self) -> int:
+        if self._max_bytes is not None:
+            return self._max_bytes
+        disk_bytes = get_disk_space(self.directory).total_bytes
+        return max(MIN_LIMIT_BYTES, int(MAX_DISK_FRACTION * disk_bytes))
+
     def _write(self, path: Path, data: bytes) -> None:
         if self._size_bytes is None:
             self._size_bytes = self.size_bytes()
         if path.exists():
             return
-        if self._size_bytes + len(data) > self._max_bytes:
-            raise StoreFull(
-                f"the blob store is full ({self._size_bytes} of {self._max_bytes} bytes used)"
-            )
         path.parent.mkdir(parents=True, exist_ok=True)
+        if self._size_bytes + len(data) > (limit_bytes := self._get_limit_bytes()):
+            raise StoreFull(
+                f"the blob store is full ({self._size_bytes} of {limit_bytes} bytes used)"
+            )
         write_durably(path, data, private=True)
         sync_directory(self.directory)
         self._size_bytes += len(data)

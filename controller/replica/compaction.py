@@ -37,8 +37,12 @@ TRIM_TARGET_FRACTION = 0.5
 #: replicas must copy the segment files instead.
 MAX_RETAINED_BUDGETS = 4
 
-#: Archiving is no longer throttled once the unarchived backlog exceeds this multiple of the budget.
-MAX_BACKLOG_BUDGETS = 1
+#: Those commits may use only this fraction of etcd's quota. The rest is needed for the unarchived backlog, and for
+#: trimmed commits that etcd has not compacted yet.
+MAX_RETAINED_QUOTA_FRACTION = 0.25
+
+#: Archiving and trimming are no longer throttled once the unarchived backlog exceeds this multiple of the budget.
+MAX_BACKLOG_BUDGETS = 0.25
 
 
 class LogCompactor:
@@ -82,16 +86,16 @@ class LogCompactor:
 
     async def _archive(self) -> None:
         replica, log = self._replica, self._log
-        applied_bytes = replica.applied_bytes
+        applied_bytes, end_offset = replica.applied_bytes, replica.state.next_offset
         if (
             applied_bytes - self._archived_bytes >= SEGMENT_BYTES
-            or replica.state.next_offset - log.archived_to >= SEGMENT_COMMITS
+            or end_offset - log.archived_to >= SEGMENT_COMMITS
         ):
             started_s = time.monotonic()
-            while (segment := await log.archive_next()) is not None:
+            # Leave newer commits to the next pass. Under sustained load, this pass would never reach the trim.
+            while log.archived_to < end_offset and (segment := await log.archive_next()):
                 self._archived_bytes += segment.commit_bytes
-                if replica.applied_bytes - self._archived_bytes <= self._max_backlog_bytes:
-                    await self._time_slices.pause(time.monotonic() - started_s)
+                await self._throttle(started_s)
                 started_s = time.monotonic()
             self._archived_bytes = applied_bytes
         if log.archived_to != self._published_to:
@@ -117,7 +121,7 @@ class LogCompactor:
                 self._needs_reclaim = True
                 size_bytes -= segment.commit_bytes
                 trimmed_bytes += segment.commit_bytes
-                await self._time_slices.pause(time.monotonic() - started_s)
+                await self._throttle(started_s)
         if self._needs_reclaim:
             reclaimed = await log.store.reclaim()
             self._needs_reclaim = False
@@ -132,6 +136,20 @@ class LogCompactor:
                     },
                 )
 
+    async def _throttle(self, started_s: float) -> None:
+        """Pauses after a step that began at monotonic time `started_s`, unless writes are outpacing compaction."""
+        if self._replica.applied_bytes - self._archived_bytes <= self._max_backlog_bytes:
+            await self._time_slices.pause(time.monotonic() - started_s)
+
+    def _get_max_retained_bytes(self) -> float:
+        """Returns the size of the archived commits in the store above which lagging replicas are not waited for."""
+        storage = self._log.last_storage
+        reported_bytes = storage.store.quota_bytes if storage and storage.store else None
+        quota_bytes = reported_bytes or self._replica.config.log.assumed_quota_gib * 1024**3
+        return min(
+            MAX_RETAINED_BUDGETS * self._budget_bytes, MAX_RETAINED_QUOTA_FRACTION * quota_bytes
+        )
+
     async def _safe_offset(self, size_bytes: int) -> int:
         """Returns the offset up to which the store can be trimmed."""
         own_replica = self._replica.config.controller.replica
@@ -142,7 +160,7 @@ class LogCompactor:
             for replica, offset in archived_offsets.items()
             if replica != own_replica and offset < safe_offset
         }
-        if size_bytes <= MAX_RETAINED_BUDGETS * self._budget_bytes:
+        if size_bytes <= self._get_max_retained_bytes():
             return min([safe_offset, *lagging_offsets.values()])
         if lagging_offsets.keys() - self._lagging_replicas:
             _log.warning(

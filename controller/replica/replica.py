@@ -14,6 +14,7 @@ import contextlib
 import logging
 import time
 from collections.abc import Callable
+from functools import reduce
 from typing import Any, NoReturn
 
 from controller.auth.authorizer import Authorizer
@@ -27,7 +28,7 @@ from controller.eventlog.errors import (
     LogReplaced,
     LogUnavailable,
 )
-from controller.eventlog.port import CommitAt, Head, LeadershipLease, Log
+from controller.eventlog.port import CommitAt, Head, LeadershipLease, Log, hash_after
 from controller.eventlog.recent_commits import RecentCommits
 from controller.fleet import recovery
 from controller.fleet.connectivity.table import ConnectivityTable
@@ -347,6 +348,16 @@ class Replica:
             commits = [commit_at for commit_at in commits if commit_at[0] in control_offsets]
         return [event_pb2.Commit.FromString(data) for _, data in commits]
 
+    async def complete_archive(self) -> None:
+        """Fetches the missing archive segments that other replicas can provide now.
+
+        A replica needs even the segments that its store already reflects: it may become the only replica, and a
+        revocation replays the whole log.
+        """
+        if isinstance(self.log, ArchivedLog):
+            with contextlib.suppress(LogError):
+                await self.log.fetch_back_to(0)
+
     # Lifecycle.
 
     async def run(self) -> None:
@@ -395,6 +406,7 @@ class Replica:
                 snapshot.next_offset, snapshot.log_hash, self.log_nonce
             )
             await self.nodes.restore(self.store)
+        await self.complete_archive()
         await self._replay()
         if not self.state.validity.is_final:
             raise RebuildRequired(self.state.validity.invalidations_to_preload())
@@ -422,15 +434,17 @@ class Replica:
     async def _apply_page(self, commits: list[CommitAt]) -> None:
         """Applies a batch of commits read from the log. Raises `RebuildRequired` if the log must be replayed."""
         end_offset, end_hash = commits[-1][0] + 1, None
-        is_archived = isinstance(self.log, ArchivedLog) and end_offset <= self.log.start
-        if is_archived:
+        is_pruned = False
+        if isinstance(self.log, ArchivedLog) and end_offset <= self.log.start:
             # Retention rewrites archived commits, so their bytes may no longer yield the chain's hash.
             with contextlib.suppress(HashUnknown):
                 end_hash = await self.log.hash_before(end_offset)
+            start_hash = self.continuity.applied_head.hash
+            is_pruned = end_hash != reduce(hash_after, (data for _, data in commits), start_hash)
         slice_start_bytes = self.applied_bytes
         for offset, data in commits:
-            # Within an archived page, the head's hash is not reliable and must not be observed.
-            if self.applied_bytes - slice_start_bytes >= REPLAY_SLICE_BYTES and not is_archived:
+            # Within a pruned page, the head's hash is not reliable and must not be observed.
+            if self.applied_bytes - slice_start_bytes >= REPLAY_SLICE_BYTES and not is_pruned:
                 slice_start_bytes = self.applied_bytes
                 await asyncio.sleep(0)
             head = self.continuity.applied_head.after(data)

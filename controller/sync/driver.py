@@ -418,6 +418,7 @@ class SessionDriver:
 
     async def _queue_ingest(self, effect: Ingest) -> None:
         async with self._ingest_slots, self._scheduler.ingest_slots:
+            await self._replica.store.wait_for_writer()
             await self._ingest(effect)
         self._pending_frame_count -= 1
 

@@ -133,6 +133,8 @@ class ArchivedLog:
         self._start = Head(0, b"", b"")
         #: The trusted segments, contiguous and in log order.
         self._segments: list[Segment] = []
+        #: The end offsets of the other segments that the last directory scan found, such as those before a gap.
+        self._untrusted_ends: set[int] = set()
         self._content_cache: OrderedDict[int, SegmentContent] = OrderedDict()
         self._refreshed_s = 0.0
         self._fetch_segment: Callable[[int], Awaitable[bytes | None]] | None = None
@@ -424,12 +426,28 @@ class ArchivedLog:
                 if (data := await self._fetch_segment(first_offset - 1)) is None:
                     return
                 try:
-                    await asyncio.to_thread(self.directory.add, data)
+                    segment = await asyncio.to_thread(self.directory.add, data)
                 except OSError as error:
                     raise LogUnavailable(f"{self.directory.path}: {error}") from error
-                await self._refresh()
+                await self._link_fetched(segment)
                 if self._first_available_offset >= first_offset:
                     return
+
+    async def _link_fetched(self, segment: Segment) -> None:
+        """Trust a fetched segment if the hash chain links it to the store.
+
+        The directory is scanned only at either end of a gap, because a scan reads the header of every file.
+        """
+        oldest = self._segments[0] if self._segments else None
+        if (
+            oldest is not None
+            and (segment.nonce, segment.end, segment.hash_after)
+            == (oldest.nonce, oldest.first, oldest.hash_before)
+            and segment.first not in self._untrusted_ends
+        ):
+            self._segments = [segment, *self._segments]
+        else:
+            await self._refresh()
 
     @property
     def _first_available_offset(self) -> int:
@@ -511,6 +529,9 @@ class ArchivedLog:
             chain.append(newest)
             newest = by_end.get((newest.first, newest.hash_before))
         self._segments = chain[::-1]
+        self._untrusted_ends = {segment.end for segment in on_disk} - {
+            segment.end for segment in chain
+        }
 
     async def _find_newest_trusted(self, on_disk: Sequence[Segment]) -> Segment | None:
         """Return the newest segment whose final hash matches the store's hash chain, or None."""

@@ -113,11 +113,12 @@ class ArchiveDirectory:
             )
         return data, content
 
-    def add(self, data: bytes) -> None:
-        """Verify a segment file from another archive and store it durably. Raises OSError, LogCorrupt."""
+    def add(self, data: bytes) -> Segment:
+        """Verify a segment file from another archive, store it durably and return it. Raises OSError, LogCorrupt."""
         segment = decode_segment(data).segment
         self._create_directory()
         write_durably(self.segment_path(segment), data)
+        return segment
 
     def try_lock(self) -> BinaryIO | None:
         """Acquire the directory's pruning lock, which is held until the returned file is closed.

@@ -16,7 +16,6 @@ from typing import Any
 
 import grpc
 
-from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.errors import LogError
 from controller.fleet.enrollment.errors import CaUnavailable
 from controller.pki.issuing import Issuer
@@ -141,14 +140,12 @@ class ContentReplicator:
 
     async def offer_snapshots(self, store: LocalStore) -> AsyncGenerator[tuple[str, PayloadChunks]]:
         """Implements `SnapshotSource`. Offers every live replica, unless replaying the log is faster."""
-        log = self._replica.log
         try:
             live_ids = await self._directory.get_live_replicas() - {self._replica_id}
             if not live_ids or not await self._is_far_behind(store):
                 return
-            if isinstance(log, ArchivedLog):
-                # A replica that is up must survive the loss of the others, and a revocation replays the whole log.
-                await log.fetch_back_to(0)
+            # Fetch the archive first, so that the snapshot does not become outdated in the meantime.
+            await self._replica.complete_archive()
             peers = await self._refresh_peers()
             await self._replica.keys.fetch()
         except LogError:
@@ -194,11 +191,9 @@ class ContentReplicator:
             raise SnapshotError(str(error)) from error
 
     async def _backfill_archive(self) -> None:
-        """Downloads the older archive segments that replay skipped, so that this replica has a complete archive."""
-        log = self._replica.log
-        while isinstance(log, ArchivedLog):
-            with suppress(LogError):
-                await log.fetch_back_to(0)
+        """Keeps trying to download the archive segments that no replica could provide at startup."""
+        while True:
+            await self._replica.complete_archive()
             await asyncio.sleep(MESSAGE_TIMEOUT_S)
 
     async def _connect(self, dialer: Dialer, address: str) -> Connection:

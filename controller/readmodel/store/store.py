@@ -66,7 +66,7 @@ WRITE_INTERVAL_S = 5.0
 #: Number of changed subjects that triggers an early write. Collecting such a batch blocks the event loop for 5 to 8 ms.
 BATCH_SUBJECTS = 5_000
 
-#: Log replay pauses while more subjects than this are unwritten. Each uses about 5 KB of memory.
+#: Log replay and sync from children pause while more subjects than this are unwritten. Each uses about 5 KB of memory.
 MAX_CHANGED_SUBJECTS = 20_000
 
 #: Number of evictable subjects to cache in memory. This uses about 100 MB and covers a typical working set.
@@ -148,6 +148,7 @@ class Store:
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="store")
         self._wake_event = asyncio.Event()
         self._write_finished = asyncio.Event()
+        self._writer_waiters = asyncio.Lock()
         self._closing = False
         self._task: asyncio.Task[None] | None = None
         self._column_source: ColumnSource | None = None
@@ -228,22 +229,24 @@ class Store:
         self.raise_if_corrupt()
 
     async def wait_for_writer(self) -> None:
-        """Waits while too many changes are unwritten, so that a fast log replay cannot exhaust memory.
+        """Waits while too many changes are unwritten, so that a fast log replay or sync cannot exhaust memory.
 
-        Does not wait if the disk is failing writes, because that would block reads too.
+        Callers resume in the order in which they arrived. Does not wait if the disk is failing writes, because that
+        would block reads too.
 
         Raises:
             StoreFileCorrupt: If the store is corrupt.
         """
-        while (
-            len(self._changed_subjects) > MAX_CHANGED_SUBJECTS
-            and not self._closing
-            and not self._is_disk_failing
-        ):
-            self._write_finished.clear()
-            self._wake_event.set()
-            await self._write_finished.wait()
-            self.raise_if_corrupt()
+        async with self._writer_waiters:
+            while (
+                len(self._changed_subjects) > MAX_CHANGED_SUBJECTS
+                and not self._closing
+                and not self._is_disk_failing
+            ):
+                self._write_finished.clear()
+                self._wake_event.set()
+                await self._write_finished.wait()
+                self.raise_if_corrupt()
 
     def record_commit(self, applied: AppliedCommit, log_hash: bytes) -> None:
         """Queues an applied commit for persistence. `log_hash` is the log hash after that commit.

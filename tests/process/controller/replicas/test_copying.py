@@ -158,7 +158,7 @@ async def test_a_new_replica_fetches_the_archive_of_a_compacted_log(
     assert isinstance(second.log, ArchivedLog)
     copy = second.log
 
-    # Segments that the replay does not need are copied in the background, while the leader may still be trimming.
+    # The leader may still be trimming, so the newest segments are copied in the background.
     def is_complete() -> bool:
         has_oldest = any(segment.first == 0 for segment in copy.segments)
         return has_oldest and copy.archived_to >= log.archived_to

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from controller.eventlog.disk import DiskSpace
 from controller.replica.blobs import (
     MAX_CHUNK_BYTES,
     BlobStore,
@@ -105,3 +106,15 @@ async def test_no_partial_file_is_left(tmp_path: Path) -> None:
     store = BlobStore(tmp_path)
     await store.put(sha256_digest(CHUNK), CHUNK)
     assert [path.suffix for path in files_in(tmp_path)] == [""]
+
+
+async def test_limit_grows_with_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    gib, store = 1024**3, BlobStore(tmp_path)
+    space = DiskSpace(gib, 16 * gib, read_only=False)
+    monkeypatch.setattr("controller.replica.blobs.get_disk_space", lambda _: space)
+    monkeypatch.setattr(store, "size_bytes", lambda: 4 * gib)
+    with pytest.raises(StoreFull):
+        await store.put(sha256_digest(CHUNK), CHUNK)
+
+    space = DiskSpace(gib, 17 * gib, read_only=False)
+    await store.put(sha256_digest(CHUNK), CHUNK)

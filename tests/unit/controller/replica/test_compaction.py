@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
+from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.archive.directory import ArchiveDirectory
+from controller.eventlog.port import StoreUsage
 from controller.replica import compaction
+from controller.scheduling.time_slices import TimeSlicer
 from federation.events.aspects import POLICY
 from federation.events.identifiers import Key
 from tests.unit.controller.replica.compacting import (
@@ -85,6 +89,61 @@ async def test_lagging_replica_delays_trimming_up_to_a_limit(
     await leader.compaction.run_once()
     assert leader.log.start > held + 100
     assert "compacting commits that some replicas have not archived yet" in caplog.text
+
+
+async def test_lagging_replica_cannot_fill_the_quota(leader: Compacting) -> None:
+    await leader.write(80)
+    await leader.stored()
+    await leader.stored_log.publish_archived_offset("r2", 10)
+    usage = StoreUsage(0, 0, quota_bytes=8 * BUDGET_BYTES)  # The ratio of the default settings.
+    with patch.object(leader.stored_log, "space", return_value=usage):
+        await leader.log.measure_storage()
+
+    await leader.compaction.run_once()
+
+    assert leader.kept_bytes() <= BUDGET_BYTES
+
+
+async def test_store_stays_near_its_budget_while_writes_outpace_compaction(
+    leader: Compacting, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    state, commits_per_budget = leader.replica.state, BUDGET_BYTES // 2048
+
+    async def write_two_segments(*_: object) -> None:
+        await leader.write(commits_per_budget // 2)
+        await leader.stored()
+        assert state.next_offset - leader.log.start < 3 * commits_per_budget
+
+    monkeypatch.setattr(TimeSlicer, "pause", write_two_segments)
+    while state.next_offset < 6 * commits_per_budget:
+        await write_two_segments()
+        await leader.compaction.run_once()
+
+
+async def test_fetching_the_archive_does_not_scan_the_directory_for_each_segment(
+    leader: Compacting, tmp_path: Path
+) -> None:
+    async def fetch(offset: int) -> bytes | None:
+        fetched_offsets.append(offset)
+        found = await leader.log.read_segment_file(offset)
+        return found[1] if found else None
+
+    await leader.write(120)
+    await leader.stored()
+    await leader.compaction.run_once()
+    segments, fetched_offsets = leader.log.trimmed_segments(), list[int]()
+    directory = ArchiveDirectory(tmp_path / "copy")
+    directory.add(leader.log.directory.read_file(segments[1]))
+    copy = ArchivedLog(leader.stored_log, directory)
+    copy.set_segment_fetcher(fetch)
+    await copy.open(leader.replica.log_nonce)
+
+    with patch.object(directory, "segments", wraps=directory.segments) as scan:
+        await copy.fetch_back_to(0)
+
+    assert copy.segments == segments
+    assert len(fetched_offsets) == len(segments) - 1 > 10
+    assert scan.call_count == 2
 
 
 async def test_a_standby_archives_for_itself_and_never_trims(
