@@ -16,9 +16,10 @@ def test_sync_waits_for_a_slow_state_store_and_resumes_in_order(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     zone, write = fleet.add_controller("zone"), store.Store._write  # noqa: SLF001
+    disk_responds = asyncio.Event()
 
     async def write_slowly(self: store.Store, batch: StoreBatch) -> bool:
-        await asyncio.sleep(30)
+        await disk_responds.wait()
         return await write(self, batch)
 
     fleet.advance(seconds=10)
@@ -28,8 +29,10 @@ def test_sync_waits_for_a_slow_state_store_and_resumes_in_order(
         for prefix in "abcde":
             create_nodes(zone, prefix, 10)
             fleet.advance(seconds=3)
-        assert len(fleet.root.node_ids()) <= 20
+        accepted_count = len(fleet.root.node_ids())
 
-    fleet.advance(seconds=60)
+    disk_responds.set()
+    fleet.advance(seconds=10)
+    assert accepted_count <= 20
     assert len(fleet.root.node_ids()) == 50
     assert "gap in the received events" not in fleet.root.log

@@ -26,19 +26,21 @@ from controller.readmodel.columns import READ, RowBlock
 from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.row_blocks import encode_block
 from controller.readmodel.store import store
-from controller.readmodel.store.connections import StoreFileCorrupt
+from controller.readmodel.store.connections import PAGE_BYTES, StoreFileCorrupt
 from controller.readmodel.store.store import Store
 from federation.events.identifiers import Lane, Origin
 from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import policy_pb2
+from tests import federation_store
 from tests.components import app
 from tests.examples import examples
 from tests.federation_fixture import ROOT, MemoryController
 from tests.unit.controller.readmodel.column_checks import check_totals, contents, summarize_uncached
 from tests.unit.controller.readmodel.fleets import RandomFleet
 from tests.unit.controller.readmodel.reporting_fleets import ReportingFleet
+from tests.unit.controller.readmodel.store.opened import offer
 from tests.unit.controller.readmodel.supply_fleets import SupplyFleet, enforce_supply_policy
 
 
@@ -165,6 +167,49 @@ async def _live_and_die(fleet: RandomFleet, chance: Random, path: Path) -> None:
     assert contents(last.live.columns) == summarize_uncached(fleet.controller)
     assert last.live.freshness().pending == 0
     check_totals(last.live.columns)
+
+
+@examples(percent=15)
+@given(seed=st.integers(0, 100_000), fleet_type=st.sampled_from([RandomFleet, ReportingFleet]))
+def test_replicas_that_start_from_each_other_match_a_full_replay(
+    tmp_path_factory: pytest.TempPathFactory, seed: int, fleet_type: type[RandomFleet]
+) -> None:
+    paths = [tmp_path_factory.mktemp("replica") / "store.sqlite" for _ in range(2)]
+    asyncio.run(_take_turns(fleet_type(seed, nodes=10), Random(seed), paths))
+
+
+async def _take_turns(fleet: RandomFleet, chance: Random, paths: list[Path]) -> None:
+    """Each replica starts from the running one, whose first transfer has a flipped bit, and then takes over."""
+
+    def flip_bit(data: bytes) -> bytes:
+        damaged = bytearray(data)
+        damaged[chance.randrange(PAGE_BYTES, len(data))] ^= 1 << chance.randrange(8)
+        return bytes(damaged)
+
+    running = Life(paths[0], fleet.controller)
+    await running.begin()
+    for path in (paths[1], *paths):
+        for _ in range(chance.randrange(50)):
+            fleet.step()
+            running.follow()
+            if chance.random() < 0.3:
+                running.live.refresh_slice(chance.randrange(1, 8))
+            if chance.random() < 0.1:
+                await running.write()
+        stored_offset = running.store.durable_to
+        starting = Life(path, fleet.controller)
+        starting.store.snapshots.source = offer(running.store, flip_bit, bytes)
+        await starting.begin()
+        assert starting.store.durable_to >= stored_offset
+        await running.end()
+        running = starting
+    running.settle()
+    assert federation_store.contents(running.state) == federation_store.contents(
+        fleet.controller.replayed()
+    )
+    await running.end()
+    expected_columns = made_anew(fleet.controller).columns
+    assert contents(running.live.columns) == contents(expected_columns)
 
 
 @pytest.fixture

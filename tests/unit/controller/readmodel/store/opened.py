@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncGenerator, Callable
 from pathlib import Path
 
 from controller.eventlog.port import EMPTY_HASH, hash_after
 from controller.fleet.twin.history import Histories
 from controller.readmodel.changes import Changes
+from controller.readmodel.store.snapshots import LocalStore, SnapshotSource
 from controller.readmodel.store.store import Store
 from federation.events.aspects import EXISTENCE, NODE_SPEC, PLACEMENT
 from federation.events.identifiers import Aspect
 from federation.state.state import FederationState
 from souverix.internal.v1 import event_pb2, facts_pb2
+from souverix.payloads.files import PayloadChunk, PayloadChunks
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import node_pb2
 from tests.federation_fixture import ROOT, MemoryController, root_controller
@@ -89,6 +92,26 @@ async def stored(path: Path, log: Log, **hot: int) -> None:
     one = Opened(path, log, **hot)
     await one.open()
     await one.store.close()
+
+
+#: Alters a snapshot in transit. `bytes` leaves it intact.
+Fault = Callable[[bytes], bytes]
+
+
+def offer(store: Store, *faults: Fault) -> SnapshotSource:
+    """Returns a source that offers the store's snapshot once for each fault."""
+
+    async def download(local: LocalStore, fault: Fault) -> PayloadChunks:
+        chunks = store.export_snapshot(local.format_digest, local.next_offset)
+        data = b"".join([chunk.data async for chunk in chunks])
+        yield PayloadChunk(0, data[:16], len(data))
+        yield PayloadChunk(16, fault(data)[16:], len(data))
+
+    async def source(local: LocalStore) -> AsyncGenerator[tuple[str, PayloadChunks]]:
+        for fault in faults:
+            yield "peer", download(local, fault)
+
+    return source
 
 
 def damage(path: Path) -> None:

@@ -2,56 +2,29 @@
 
 from __future__ import annotations
 
-import asyncio
 import sqlite3
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import closing
 from pathlib import Path
-from random import Random
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from controller.eventlog import disk
 from controller.readmodel.store import snapshots
 from controller.readmodel.store.connections import PAGE_BYTES
-from controller.readmodel.store.snapshots import LocalStore, SnapshotError, SnapshotSource
+from controller.readmodel.store.snapshots import SnapshotError, SnapshotSource
 from controller.readmodel.store.store import Store
-from souverix.payloads.files import PayloadChunk, PayloadChunks
-from tests.examples import examples
 from tests.federation_store import contents
-from tests.unit.controller.readmodel import column_checks
-from tests.unit.controller.readmodel.fleets import RandomFleet
-from tests.unit.controller.readmodel.reporting_fleets import ReportingFleet
 from tests.unit.controller.readmodel.store.opened import (
     NONCE,
+    Fault,
     Log,
     Opened,
     damage,
     distrust,
+    offer,
     stored,
 )
-from tests.unit.controller.readmodel.test_restored import Life, made_anew
-
-#: Alters a snapshot in transit. `bytes` leaves it intact.
-Fault = Callable[[bytes], bytes]
-
-
-def offer(store: Store, *faults: Fault) -> SnapshotSource:
-    """Returns a source that offers the store's snapshot once for each fault."""
-
-    async def download(local: LocalStore, fault: Fault) -> PayloadChunks:
-        chunks = store.export_snapshot(local.format_digest, local.next_offset)
-        data = b"".join([chunk.data async for chunk in chunks])
-        yield PayloadChunk(0, data[:16], len(data))
-        yield PayloadChunk(16, fault(data)[16:], len(data))
-
-    async def source(local: LocalStore) -> AsyncGenerator[tuple[str, PayloadChunks]]:
-        for fault in faults:
-            yield "peer", download(local, fault)
-
-    return source
 
 
 def disconnect(_: bytes) -> bytes:
@@ -205,44 +178,3 @@ async def test_writes_during_the_copy_are_neither_blocked_nor_included(
     monkeypatch.setattr(snapshots, "SYNC_STEP_BYTES", PAGE_BYTES)
     monkeypatch.setattr(snapshots, "disk_unwritable_reason", write_between_steps)
     assert await start(path, log, offer(peer, bytes)) == peer.durable_to
-
-
-@examples(percent=15)
-@given(seed=st.integers(0, 100_000), fleet_type=st.sampled_from([RandomFleet, ReportingFleet]))
-def test_replicas_that_start_from_each_other_match_a_full_replay(
-    tmp_path_factory: pytest.TempPathFactory, seed: int, fleet_type: type[RandomFleet]
-) -> None:
-    paths = [tmp_path_factory.mktemp("replica") / "store.sqlite" for _ in range(2)]
-    asyncio.run(_take_turns(fleet_type(seed, nodes=10), Random(seed), paths))
-
-
-async def _take_turns(fleet: RandomFleet, chance: Random, paths: list[Path]) -> None:
-    """Each replica starts from the running one, whose first transfer has a flipped bit, and then takes over."""
-
-    def flip_bit(data: bytes) -> bytes:
-        damaged = bytearray(data)
-        damaged[chance.randrange(PAGE_BYTES, len(data))] ^= 1 << chance.randrange(8)
-        return bytes(damaged)
-
-    running = Life(paths[0], fleet.controller)
-    await running.begin()
-    for path in (paths[1], *paths):
-        for _ in range(chance.randrange(50)):
-            fleet.step()
-            running.follow()
-            if chance.random() < 0.3:
-                running.live.refresh_slice(chance.randrange(1, 8))
-            if chance.random() < 0.1:
-                await running.write()
-        stored_offset = running.store.durable_to
-        starting = Life(path, fleet.controller)
-        starting.store.snapshots.source = offer(running.store, flip_bit, bytes)
-        await starting.begin()
-        assert starting.store.durable_to >= stored_offset
-        await running.end()
-        running = starting
-    running.settle()
-    assert contents(running.state) == contents(fleet.controller.replayed())
-    await running.end()
-    expected_columns = made_anew(fleet.controller).columns
-    assert column_checks.contents(running.live.columns) == column_checks.contents(expected_columns)
