@@ -24,7 +24,7 @@ IS_HOME = 1
 #: The node's lifecycle state, such as maintenance, has an expiry time.
 EXPIRES = 2
 
-#: The node's inventory refers to blobs.
+#: The node's inventory refers to blobs, and the node has not been deleted.
 HAS_BLOBS = 4
 
 #: A link state is recorded for the node.
@@ -34,18 +34,21 @@ HAS_LINK = 8
 #: An automatic lifecycle transition may apply to the node.
 MAY_TRANSITION = 16
 
+#: The node has been moved out of this domain.
+HAS_LEFT = 32
+
 
 def compute_flags(domain: str, aspects: Aspects) -> int:
     """Computes a subject's flags. The subject must have no concurrent values."""
     flags = 0
     placement, existence = aspects.get(PLACEMENT), aspects.get(EXISTENCE)
-    if (
-        placement
-        and existence
-        and placement[0].body_as(PLACEMENT).domain == domain
-        and existence[0].body_as(EXISTENCE).exists
-    ):
-        flags |= IS_HOME
+    is_deleted = existence and not existence[0].body_as(EXISTENCE).exists
+    if placement:
+        location = placement[0].body_as(PLACEMENT)
+        if location.domain == domain and existence and not is_deleted:
+            flags |= IS_HOME
+        if location.moved_from_domain == domain:
+            flags |= HAS_LEFT
     lifecycle_writes, inventory = aspects.get(LIFECYCLE), aspects.get(INVENTORY)
     lifecycle_state = (
         lifecycle_writes[0].body_as(LIFECYCLE)
@@ -61,7 +64,7 @@ def compute_flags(domain: str, aspects: Aspects) -> int:
         report_writes[0].unchecked_body() if report_writes else node_pb2.ActualState(),
     ):
         flags |= MAY_TRANSITION
-    if inventory and inventory[0].body_as(INVENTORY).blobs:
+    if inventory and not is_deleted and inventory[0].body_as(INVENTORY).blobs:
         flags |= HAS_BLOBS
     if LINK_STATE in aspects:
         flags |= HAS_LINK
@@ -82,3 +85,9 @@ def may_have_flags(state: FederationState, domain: str, subject: str, mask: int)
     """
     flags = state.table.mark(domain, subject)
     return flags is None or bool(flags & mask)
+
+
+def list_flagged_nodes(state: FederationState, domain: str, mask: int) -> list[str]:
+    """Returns the subjects of a domain's nodes for which `may_have_flags` is true."""
+    subjects = state.table.list_marked(domain, mask)
+    return [subject for subject in subjects if subject.startswith("nodes/")]

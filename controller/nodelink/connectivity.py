@@ -14,7 +14,7 @@ import contextlib
 import logging
 import math
 import time
-from collections.abc import AsyncGenerator, Container
+from collections.abc import AsyncGenerator
 from datetime import timedelta
 from functools import cache
 from itertools import islice
@@ -25,7 +25,7 @@ from controller.fleet.commands.targets import delivered_domains
 from controller.fleet.connectivity.due import estimate_connect_s
 from controller.fleet.connectivity.spectrum import VISIT_COMPLETE, Mode
 from controller.fleet.connectivity.table import ABSENT_MODES, Disconnect, ModeChange
-from controller.fleet.node_flags import HAS_LINK, may_have_flags
+from controller.fleet.node_flags import HAS_LINK, list_flagged_nodes
 from controller.fleet.state_view import exists, find_node_placement, timestamp
 from controller.nodelink.connectivity_history import STORM_NODES, ChangeQueue, PendingChange
 from controller.nodelink.last_observation import LastObservation
@@ -328,7 +328,7 @@ class ConnectivityRecorder:
         unobserved_s = await self.last_observation.read_age_s()
         observed_s = time.monotonic() - unobserved_s
         expected_nodes: set[str] = set()
-        async with contextlib.aclosing(self._iter_link_states(expected_nodes)) as records:
+        async with contextlib.aclosing(self._iter_link_states()) as records:
             async for subject, _, recorded_link in records:
                 if int(recorded_link.mode) not in ABSENT_MODES:
                     expected_nodes.add(subject.partition("/")[2])
@@ -341,7 +341,7 @@ class ConnectivityRecorder:
         heard_s = observed_s - timing.node_silence_s - grace_s
         if unobserved_s > grace_s:
             grace_s = 0.0
-        async for subject, domain, recorded_link in self._iter_link_states(self._table):
+        async for subject, domain, recorded_link in self._iter_link_states():
             self._load(subject, domain, recorded_link, grace_s, heard_s)
         self.last_observation.observing_from_s = time.monotonic() + (
             grace_s if expected_nodes else 0
@@ -350,33 +350,23 @@ class ConnectivityRecorder:
             await self.last_observation.update()
 
     async def _iter_link_states(
-        self, known_nodes: Container[str]
+        self,
     ) -> AsyncGenerator[tuple[str, str, connectivity_pb2.LinkState], None]:
-        """Yields (subject, domain, link state) for this controller's nodes.
-
-        Nodes in the store come first, followed by the in-memory nodes that are not in `known_nodes`.
-        """
-        state, domains = self._replica.state, self._served_domains
-        async for page in self._replica.store.links():
-            for offset in range(0, len(page), NODES_PER_SLICE):
-                for domain, subject, encoded_event in page[offset : offset + NODES_PER_SLICE]:
-                    is_evicted = state.table.mark(domain, subject) is not None
-                    if encoded_event is not None and is_evicted and domain in domains:
-                        stored_link = event_pb2.Event.FromString(encoded_event).link_state
-                        remove_invalid(stored_link)
-                        yield subject, domain, stored_link
-                await asyncio.sleep(0)
-        for domain in domains:
-            subjects = state.iter_subjects(domain, "nodes")
+        """Yields (subject, domain, link state) for this controller's nodes."""
+        state = self._replica.state
+        for domain in sorted(self._served_domains):
+            subjects = iter(list_flagged_nodes(state, domain, HAS_LINK))
             while batch := list(islice(subjects, NODES_PER_SLICE)):
+                evicted = [name for name in batch if state.table.mark(domain, name) is not None]
+                events = await self._replica.store.links(domain, evicted)
                 scan = StateScan(state)
                 for subject in batch:
-                    is_known = subject.partition("/")[2] in known_nodes
-                    if not is_known and may_have_flags(state, domain, subject, HAS_LINK):
-                        recorded_link = LINK_STATE.read(scan, domain, subject)
-                        if recorded_link is not None:
-                            yield subject, domain, recorded_link
-                await asyncio.sleep(0)
+                    if events.get(subject) and state.table.mark(domain, subject) is not None:
+                        stored_link = event_pb2.Event.FromString(events[subject]).link_state
+                        remove_invalid(stored_link)
+                        yield subject, domain, stored_link
+                    elif (recorded_link := LINK_STATE.read(scan, domain, subject)) is not None:
+                        yield subject, domain, recorded_link
 
     def _load_node(self, node: str, domain: str, grace_s: float) -> None:
         """Loads the recorded mode of one node into the table."""

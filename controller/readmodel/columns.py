@@ -1,6 +1,6 @@
 """All nodes in NumPy columns, one row for each node. The totals of each domain are updated with every change.
 
-A node needs about 285 bytes; a million nodes need about 272 MiB.
+A node needs about 300 bytes; a million nodes need about 285 MiB.
 """
 
 from __future__ import annotations
@@ -462,6 +462,10 @@ class NodeColumns:
         if len(codes) == len(is_selected) - 1:
             return present.copy()
         return is_selected[domain_codes] & present
+
+    def get_value(self, name: str, row: int) -> Any:
+        """Returns the value of an interned column in one row."""
+        return self.values[name].values[self._columns[name][row]]
 
     def rows(self) -> Iterator[int]:
         """Yields the rows in which a node is present."""

@@ -22,6 +22,7 @@ import time
 from collections import OrderedDict
 from collections.abc import (
     Callable,
+    Collection,
     Iterable,
     Iterator,
     Mapping,
@@ -148,7 +149,7 @@ class LiveColumns:
         self.oldest_reports = OldestReports(self.columns)
         self.tree = DomainTree(state)
         self.graph = GraphIndex(state, changes)
-        self.groups = GroupIndex(state, self.columns, self._list_unread)
+        self.groups = GroupIndex(state, self.columns, self.list_unread)
         #: Whether the initial load has completed.
         self.has_caught_up = False
         #: The offset of the first commit, such as a policy change, for which rows may still have to be recomputed.
@@ -480,7 +481,7 @@ class LiveColumns:
         stale = self.columns.find_stale_rows(READ, len(self.columns))
         return [*self._dirty_subjects, *self._partial_updates, *self.columns.subjects(stale)]
 
-    def _list_unread(self) -> Iterable[str] | None:
+    def list_unread(self) -> Collection[str] | None:
         """Returns the nodes that a commit has modified since their last full read, or None during the initial load."""
         return self._dirty_subjects if self._started and self._unread_subjects is None else None
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import hashlib
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import reduce
 from operator import attrgetter
 from typing import Annotated, Any, Final, NamedTuple
@@ -37,6 +37,7 @@ from controller.fleet.state_view import (
     find_conflicted_aspects,
     get_effective_ms,
     get_siblings_by_key,
+    get_subject_domains,
     optional_ms,
     select_winners,
     updated_ms,
@@ -88,6 +89,7 @@ from federation.events.aspects import (
     LIFECYCLE,
     LINK_STATE,
     NODE_ASSIGNMENT,
+    NODE_SBOM,
     NODE_SPEC,
     PLACEMENT,
     RECONNECT_INCIDENT,
@@ -95,7 +97,8 @@ from federation.events.aspects import (
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key
 from federation.state.scan import StateScan
-from souverix.v1 import node_pb2
+from souverix.internal.v1 import facts_pb2
+from souverix.v1 import node_pb2, observation_pb2
 
 #: Increment this whenever the same records produce a different summary, for example when the drift rules change.
 SUMMARY_VERSION = 17
@@ -280,6 +283,14 @@ class NodeSummary(NamedTuple):
     ] = ()
     #: The serialized outline of the node's assignment.
     steps: bytes = b""
+    #: True if the link state is the node's first, so that the node has no earlier connectivity history.
+    is_first_mode: bool = False
+    #: The result of `hash_blob_references`. Interning the references would retain every package list ever reported.
+    blobs_hash: Int64 = 0
+    #: When the node collected its inventory, according to its own clock, or 0 if unknown.
+    inventory_ms: Int64 = 0
+    #: A hash of the newest SBOM history entry of the host and of each component.
+    lineage_hash: Int64 = 0
 
 
 COLUMNS: Final = parse_column_specs(NodeSummary)
@@ -289,6 +300,15 @@ def hash_text(text: str) -> int:
     """Returns a signed 64-bit hash of a string, or 0 for the empty string."""
     digest = hashlib.blake2b(text.encode(), digest_size=8).digest()
     return int.from_bytes(digest, signed=True) if text else 0
+
+
+def hash_blob_references(inventories: Sequence[observation_pb2.Inventory]) -> int:
+    """Hashes the blob references of a node's concurrent inventories, which start with the winner. 0 means none."""
+    references = [
+        [(blob.name, blob.digest, [chunk.digest for chunk in blob.chunks]) for blob in each.blobs]
+        for each in inventories
+    ]
+    return hash_text(repr([references[0], *sorted(references[1:])])) if any(references) else 0
 
 
 def summarize_node(
@@ -329,6 +349,13 @@ def summarize_node(
         fields["desired_ms"] = get_effective_ms(
             state_view, Key(domain, subject, DESIRED_STATE), desired
         )
+    if (inventory := bodies.get(INVENTORY)) is not None:
+        siblings = state_view.siblings(Key(domain, subject, INVENTORY))
+        losers = (write.body() for write in siblings if write.dot != winners[INVENTORY].dot)
+        fields["blobs_hash"] = hash_blob_references([inventory, *losers])
+        fields["inventory_ms"] = optional_ms(inventory, "observe_time") or 0
+    if (lineage := winners.get(NODE_SBOM)) is not None:
+        fields["lineage_hash"] = _hash_lineage(lineage.body())
     if NODE_ASSIGNMENT in bodies:
         record = read_assignment(state_view, domain, subject)
         fields["steps"] = serialize_outline(record)
@@ -422,6 +449,7 @@ _OBSERVED: Final = {
         *(column for column, _, _ in _OBSERVED_READERS),
         *("report_ms", "report_digest", "unchanged_until_ms", "clock_ahead_s"),
         *("mode_since_ms", "last_seen_ms", "return_ms", "has_backlog", "update_ms"),
+        "is_first_mode",
     )
 }
 
@@ -489,6 +517,14 @@ def _derive_fields(bodies: Bodies) -> dict[str, Any]:
     return fields
 
 
+def _hash_lineage(lineage: facts_pb2.NodeSbom) -> int:
+    newest_entries = {
+        entry.component: (entry.digest, entry.artifact)
+        for entry in reversed([*lineage.versions, *lineage.releases])
+    }
+    return hash_text(repr(sorted(newest_entries.items())))
+
+
 def _get_reported_release(actual: node_pb2.ActualState, component_type: str) -> Release:
     primary_name = find_primary_component(component_type, actual)
     versions = reported_versions(component_type, actual)
@@ -546,6 +582,11 @@ def _compute_observed_fields(
                 state_view, Key(domain, subject, LINK_STATE), winners[LINK_STATE]
             )
         fields["mode_since_ms"], fields["has_backlog"] = since_ms, get_recorded_backlog(link) > 0
+        fields["is_first_mode"] = (
+            not winners[LINK_STATE].context
+            and len(state_view.siblings(Key(domain, subject, LINK_STATE))) == 1
+            and len(get_subject_domains(state_view, subject)) == 1
+        )
         if link.HasField("last_seen_time"):
             fields["last_seen_ms"] = link.last_seen_time.ToMilliseconds()
         if link.HasField("return_time"):

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
-from functools import cache
 
 from controller.auth.authorizer import DomainVisibility
 from controller.auth.caller import Caller
 from controller.errors.exceptions import ContentNotCopied
-from controller.fleet.node_flags import HAS_BLOBS, may_have_flags
+from controller.readmodel.blob_groups import iter_blob_groups
 from controller.replica.blobs import DIGEST_PATTERN, BlobStore, ChunkMissing, chunk_digests
 from controller.replica.content_feed import incomplete_reason
 from controller.replica.owners import ContentClaim
@@ -16,12 +16,9 @@ from controller.replica.replica import Replica
 from controller.rpc.audited_calls import ReadAudit
 from controller.rpc.restricted_data import check_reader
 from controller.rpc.services import ServicePart
+from controller.scheduling.sliced_scan import iter_in_slices
 from federation.errors import InvalidField, NotFound
-from federation.events.aspects import INVENTORY
-from federation.events.identifiers import Key
 from federation.state.data_policy import BLOBS, restricting_domain
-from federation.state.scan import StateScan
-from federation.state.state import FederationState
 from souverix.v1 import node_pb2, observation_pb2
 
 
@@ -80,7 +77,7 @@ class BlobDownloads(ServicePart):
         The reference comes from a node inventory. A blob that no inventory references can only be a single chunk.
         """
         referring_domain = ""
-        for domain, reference in _find_references(self._state, digest, can_read):
+        for domain, reference in await _find_references(self._replica, digest, can_read):
             if not await self._blobs.missing_for_owners(
                 ContentClaim(domain, chunk) for chunk in chunk_digests(reference)
             ):
@@ -122,24 +119,19 @@ def check_digest(digest: str, field: str) -> None:
         )
 
 
-def _find_references(
-    state: FederationState, digest: str, can_read: DomainVisibility
+async def _find_references(
+    replica: Replica, digest: str, can_read: DomainVisibility
 ) -> list[tuple[str, observation_pb2.BlobRef]]:
     """Returns the inventory references that list a blob's chunks, at most one per visible domain."""
-    digest_bytes, can_read = digest.encode(), cache(can_read)
-    scan = StateScan(state)
+    state, digest_bytes = replica.state, digest.encode()
     references: dict[str, observation_pb2.BlobRef] = {}
-    for domain, subject in state.iter_subjects_in_all_domains("nodes"):
-        if (
-            domain in references
-            or not can_read(domain)
-            or not may_have_flags(state, domain, subject, HAS_BLOBS)
-        ):
-            continue
-        for write in scan.siblings(Key(domain, subject, INVENTORY)):
-            # The digest appears literally in the event, so only events that contain it need decoding.
-            if digest_bytes in write.raw:
-                references.update(
-                    (domain, blob) for blob in write.body().blobs if blob.digest == digest
-                )
+    for domain in filter(can_read, state.table.domains_of_kind.get("nodes", ())):
+        async for group in iter_in_slices(iter_blob_groups(state, replica.nodes, domain)):
+            for write in group.inventories:
+                # The digest appears literally in the event, so only events that contain it need decoding.
+                if domain not in references and digest_bytes in write.raw:
+                    references.update(
+                        (domain, blob) for blob in write.body().blobs if blob.digest == digest
+                    )
+        await asyncio.sleep(0)
     return list(references.items())

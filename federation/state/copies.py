@@ -57,11 +57,13 @@ def may_have_copies(state: FederationState, domain: str, subject: str) -> bool:
 
 def iter_subjects_with_copies(state: FederationState) -> Iterator[tuple[str, str]]:
     """Yields the domain and name of each subject that `may_have_copies`."""
+    for subject in list(state.table.shared_nodes):
+        for domain in state.domains_of_subject[subject]:
+            yield domain, subject
     for domain, collection in list(state.table.subjects):
-        if collection == "nodes" or may_have_copies(state, domain, f"domains/{domain}"):
+        if collection != "nodes" and may_have_copies(state, domain, f"domains/{domain}"):
             for subject in list(state.iter_subjects(domain, collection)):
-                if may_have_copies(state, domain, subject):
-                    yield domain, subject
+                yield domain, subject
 
 
 def find_void_copies(

@@ -43,6 +43,7 @@ class ScratchTable(SubjectTable):
         self.subjects = dict(base.subjects)
         self.domains_of_kind = {kind: list(ids) for kind, ids in base.domains_of_kind.items()}
         self.domains_of_subject = ChainMap({}, base.domains_of_subject)
+        self.shared_nodes = list(base.shared_nodes)
 
     def siblings(self, key: Key[B]) -> Siblings[B]:
         """See `SubjectTable.siblings`."""
@@ -62,6 +63,11 @@ class ScratchTable(SubjectTable):
     def mark(self, domain: str, subject: str) -> int | None:
         """See `SubjectTable.mark`."""
         return None if (domain, subject) in self._copies else self._base.mark(domain, subject)
+
+    def list_marked(self, domain: str, mask: int) -> list[str]:
+        """See `SubjectTable.list_marked`."""
+        copied = (subject for copy_domain, subject in self._copies if copy_domain == domain)
+        return list(dict.fromkeys([*self._base.list_marked(domain, mask), *copied]))
 
     def peek(self, domain: str, subject: str) -> Aspects:
         """See `SubjectTable.peek`."""

@@ -72,6 +72,8 @@ class SubjectTable:
         #: The domains in which each subject has been written. The tuples are interned.
         #: For commands, use `find_domains`.
         self.domains_of_subject: MutableMapping[str, tuple[str, ...]] = {}
+        #: The nodes that have been written in several domains, because they have moved or their ID collides.
+        self.shared_nodes: list[str] = []
         self._interned_domains: dict[tuple[str, ...], tuple[str, ...]] = {}
 
     def attach(self, cold: ColdSubjects) -> None:
@@ -111,6 +113,14 @@ class SubjectTable:
         subjects = self._by_domain.get(domain)
         mark = subjects.get(subject) if subjects is not None else None
         return mark if isinstance(mark, int) else None
+
+    def list_marked(self, domain: str, mask: int) -> list[str]:
+        """Returns a domain's hot subjects, and the cold ones whose mark has any bit of `mask`."""
+        return [
+            subject
+            for subject, entry in self._by_domain.get(domain, {}).items()
+            if type(entry) is not int or entry & mask
+        ]
 
     def peek(self, domain: str, subject: str) -> Aspects:
         """Returns a subject's values (empty if unknown) without caching them in memory. Do not modify the result."""
@@ -215,4 +225,6 @@ class SubjectTable:
             self.domains_of_kind.setdefault(kind, []).append(domain)
         subjects.append(subject)
         domains = (*self.domains_of_subject.get(subject, ()), domain)
+        if len(domains) == 2 and kind == "nodes":
+            self.shared_nodes.append(subject)
         self.domains_of_subject[subject] = self._interned_domains.setdefault(domains, domains)

@@ -28,12 +28,13 @@ from controller.features.attention.probes.vulnerabilities import (
 )
 from controller.features.attention.queue import AttentionQueue
 from controller.features.attention.scores import kind_weight
-from controller.features.attention.screening import NodeScreener, Rows
+from controller.features.attention.screening import NodeScreener
 from controller.features.attention.sources import SourceEvaluator
 from controller.fleet.attention.rules import AttentionWeights
 from controller.fleet.attention.signals import Signals, VulnerabilityItem, VulnerabilitySignal
 from controller.fleet.twin.measurements import NodeChange
 from controller.readmodel.live_columns import SLICE
+from controller.readmodel.row_groups import Rows
 from controller.replica.children import get_child_controllers
 from controller.replica.replica import Replica
 from controller.scheduling.deadline_queue import DeadlineQueue
@@ -62,8 +63,8 @@ PROBED_PEERS_PER_S = 20
 #: rest are evaluated in the background.
 MAX_INLINE_SOURCES = 32
 
-#: Number of rows screened per time slice (1 to 2 ms).
-ROWS_PER_SLICE = 256
+#: Number of rows screened per time slice (a few milliseconds).
+ROWS_PER_SLICE = 8192
 
 #: Number of item descriptions computed per time slice (about 1 ms).
 DESCRIPTIONS_PER_SLICE = 4
@@ -90,7 +91,9 @@ class AttentionFeed:
         self._signals = signals
         self._limits = replica.config.attention.limits()
         self.weights: AttentionWeights = replica.config.attention.weights()
-        self.queue = AttentionQueue(self._describe, replica.config.attention.group_threshold)
+        self.queue = AttentionQueue(
+            self._describe, replica.config.attention.group_threshold, replica.nodes.columns
+        )
         self._evaluator = SourceEvaluator(
             self._state,
             replica.histories.get_transitions,
@@ -305,8 +308,6 @@ class AttentionFeed:
             self._requeue_deadlines.drop(source)
         else:
             self._requeue_deadlines.put(source, result.requeue_at_ms)
-        if result.conditions:
-            self._screening.record_conditions(source)
         retired_domains = self._state.authority.retired
         self.queue.put(
             source,

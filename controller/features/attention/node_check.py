@@ -22,6 +22,7 @@ from controller.fleet.twin.drift import DriftAnalyzer, NodeDrift
 from controller.fleet.twin.measurements import NodeChange
 from controller.fleet.twin.node import LocatedNode
 from controller.readmodel.columns import Column, NodeColumns
+from controller.readmodel.row_groups import split_rows
 from federation.events.aspects import LIFECYCLE
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key
@@ -182,13 +183,17 @@ class NodeBatch:
         column = self.column(name)
         return reduce(or_, (column == int(value) for value in values))
 
-    def where(self, name: str, predicate: Callable[[Any], bool]) -> Mask:
-        """Returns a mask of the nodes whose string column `name`, such as "domain", satisfies `predicate`."""
-        codes, values = self.column(name), self._columns.values[name].values
-        results = np.zeros(len(values), np.bool_)
-        for code in set(codes.tolist()):
-            results[code] = predicate(values[code])
-        return results[codes]
+    def where(self, predicate: Callable[..., object], *names: str) -> Mask:
+        """Returns a mask of the nodes whose values in the interned columns `names` satisfy `predicate`.
+
+        The predicate receives one argument per column, and is called once per distinct combination.
+        """
+        results = np.zeros(len(self._rows), np.bool_)
+        for indexes in split_rows(np.arange(len(results)), *map(self.column, names)):
+            row = self._rows[indexes[0]]
+            values = (self._columns.get_value(name, row) for name in names)
+            results[indexes] = bool(predicate(*values))
+        return results
 
     def in_stages(self, stages: Collection[LifecycleStage]) -> Mask:
         """Returns a mask of the nodes that are in one of `stages`."""
@@ -228,8 +233,6 @@ class GroupMembers(NamedTuple):
     nodes: Mask | bool
     since_ms: Times | int
     severity: Column | Severity = Severity.MEDIUM
-    #: Whether each condition records the node's relay.
-    includes_relay: bool = False
 
 
 CheckNode = Callable[[CheckedNode], Iterable[Condition]]

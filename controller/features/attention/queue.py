@@ -3,7 +3,11 @@
 Each condition belongs to a source, such as one check on one node. Evaluating a source replaces all its conditions.
 Conditions are bucketed by kind and domain. A bucket with up to `group_threshold` conditions yields one item per
 condition, and a larger bucket yields a single group item. The number of items therefore stays small regardless of fleet
-size. Grouped node conditions are stored without their descriptions, so that a million of them fit in memory.
+size.
+
+Node conditions that are found in bulk are *packed* into arrays. A condition is unpacked into an object when it needs
+individual treatment: its bucket is too small for a group, its node gets a full check, or it involves a relay.
+Invariant: a source's condition is either packed or an object, never both.
 
 While a relay is offline, the offline nodes behind it have no items of their own. The relay's item includes them in its
 node count, and is at least as severe as any of them.
@@ -21,9 +25,15 @@ from dataclasses import dataclass, fields, replace
 from datetime import UTC, datetime
 from typing import NamedTuple
 
+import numpy as np
+
 from controller.features.attention.checks.connectivity import NODE_AUTONOMOUS, NODE_DISCONNECTED
 from controller.features.attention.conditions import AttentionKind, Cause, Condition, item_id
+from controller.features.attention.node_check import Times
+from controller.features.attention.packed_conditions import PackedConditions
 from controller.fleet.attention.rules import Severity
+from controller.readmodel.columns import Column, NodeColumns
+from controller.readmodel.row_groups import Rows
 from souverix.formatting import format_count
 
 #: Maximum number of example members listed in a group item.
@@ -34,6 +44,9 @@ MAX_ENDED_ITEMS = 4096
 
 #: A bucket's heap is rebuilt when its stale entries outnumber its members by more than this margin.
 MAX_STALE_HEAP_ENTRIES = 64
+
+#: Summarizing this many packed conditions takes about as long as computing one description.
+PACKED_PER_DESCRIPTION = 4096
 
 _OFFLINE_KINDS = (NODE_AUTONOMOUS, NODE_DISCONNECTED)
 
@@ -67,7 +80,7 @@ class _Member(NamedTuple):
 
 
 class _Bucket:
-    """All conditions of one kind in one domain."""
+    """The conditions of one kind in one domain, except for the packed ones."""
 
     __slots__ = ("_heap", "_severity_counts", "is_grouped", "members")
 
@@ -95,9 +108,9 @@ class _Bucket:
             self._severity_counts[member.severity] -= 1
 
     @property
-    def severity(self) -> Severity:
-        """The highest severity of any member."""
-        return next(level for level in reversed(Severity) if self._severity_counts[level])
+    def severity(self) -> int:
+        """The highest severity of any member, or 0 if there are none."""
+        return next((level for level in reversed(Severity) if self._severity_counts[level]), 0)
 
     def group(self) -> None:
         """Marks the bucket as grouped, and saves memory by discarding the conditions that can be recomputed."""
@@ -128,13 +141,22 @@ DescribeSource = Callable[[str], Iterable[Condition]]
 
 
 class AttentionQueue:
-    """Stores a controller's active conditions and the attention items derived from them."""
+    """Stores a controller's active conditions and the attention items derived from them.
 
-    def __init__(self, describe: DescribeSource, group_threshold: int) -> None:
+    `columns` is the node table that `put_rows` and `clear_rows` refer to.
+    """
+
+    def __init__(
+        self, describe: DescribeSource, group_threshold: int, columns: NodeColumns | None = None
+    ) -> None:
+        self._columns = NodeColumns() if columns is None else columns
         self._describe = describe
         self._group_threshold = group_threshold
         self._buckets: dict[tuple[AttentionKind, str], _Bucket] = {}
         self._causes_by_source: dict[str, tuple[Cause, ...]] = {}
+        self._packed: dict[AttentionKind, PackedConditions] = {}
+        #: The rows of the node sources in `_causes_by_source`, by source prefix.
+        self._unpacked_rows: dict[str, set[int]] = {}
         #: Conditions of nodes behind a relay, and an index of their causes by the relay's (domain, subject).
         self._relayed_members: dict[Cause, _Member] = {}
         self._causes_by_relay: dict[tuple[str, str], set[Cause]] = {}
@@ -154,6 +176,7 @@ class AttentionQueue:
 
     def put(self, source: str, conditions: Sequence[Condition]) -> None:
         """Replaces the conditions of a source."""
+        self._unpack_source(source)
         previous_causes = self._causes_by_source.get(source, ())
         if not conditions and not previous_causes:
             return
@@ -174,40 +197,86 @@ class AttentionQueue:
                 condition.severity, since_ms, stored_condition, recompute_source, condition.relay
             )
             self._add(condition.cause, member)
-        if causes:
-            self._causes_by_source[source] = causes
-        else:
-            del self._causes_by_source[source]
+        self._set_causes(source, causes)
 
     def sources(self) -> list[str]:
-        """Returns the sources that have conditions."""
+        """Returns the sources that have conditions, except for packed ones."""
         return list(self._causes_by_source)
 
-    def put_member(
-        self, source: str, cause: Cause, severity: int, since_ms: int, relay: str
+    def put_rows(
+        self, prefix: str, kind: AttentionKind, rows: Rows, severities: Column, since_ms: Times
     ) -> None:
-        """Replaces a source's conditions with a single condition whose description is computed only if needed.
+        """Replaces the conditions of a node check with one condition per node, which is described only if needed.
 
         Args:
-            source: The source to evaluate if the condition becomes an individual item.
-            cause: The condition's kind, domain and subject.
-            severity: A `Severity` value.
-            since_ms: When the problem started, in milliseconds since the epoch.
-            relay: The node's relay as "nodes/{id}", or an empty string.
+            prefix: The check's source prefix. A kind must always come from the same check.
+            kind: The kind of the conditions.
+            rows: The nodes' rows, in ascending order.
+            severities: Each condition's `Severity` value.
+            since_ms: When each problem started, in milliseconds since the epoch.
         """
+        if not len(rows):
+            return
+        is_object = np.isin(rows, self._select_unpacked(prefix, rows))
+        if kind in _OFFLINE_KINDS:
+            is_object |= self._columns.column("relay", rows) != 0
+            relay_ids = [relay.partition("/")[2] for _, relay in self._causes_by_relay]
+            is_object |= np.isin(self._columns.ids.column(rows), np.array(relay_ids, "S"))
+        if kind not in self._packed:
+            self._packed[kind] = PackedConditions(
+                self._columns, prefix, keeps_first_time=not kind.has_start_time
+            )
+        for packed_kind, packed in self._list_packed(prefix):
+            if packed_kind is kind:
+                domains = packed.put(rows[~is_object], severities[~is_object], since_ms[~is_object])
+            else:
+                domains = packed.drop(rows[~is_object])
+            self._mark_dirty(packed_kind, domains)
+        for index in np.flatnonzero(is_object).tolist():
+            self._put_row(
+                prefix, kind, rows.item(index), severities.item(index), since_ms.item(index)
+            )
+
+    def clear_rows(self, prefix: str, rows: Rows) -> None:
+        """Removes the conditions of the node check with this source prefix from `rows`, which must be sorted."""
+        for kind, packed in self._list_packed(prefix):
+            self._mark_dirty(kind, packed.drop(rows))
+        for row in self._select_unpacked(prefix, rows):
+            self.put(prefix + self._get_subject(row), ())
+
+    def _put_row(
+        self, prefix: str, kind: AttentionKind, row: int, severity: int, since_ms: int
+    ) -> None:
+        """Like `put_rows`, for one condition that must be an object."""
+        cause = Cause(kind, self._columns.get_value("domain", row), self._get_subject(row))
+        relay = self._columns.get_value("relay", row) if kind in _OFFLINE_KINDS else ""
+        self._unpack(prefix, row)
+        source = prefix + cause.subject
         for previous_cause in self._causes_by_source.get(source, ()):
             if previous_cause != cause:
                 self._drop(previous_cause)
-        self._causes_by_source[source] = (cause,)
-        bucket = self._bucket_for_update(cause)
-        since_ms = _resolve_start_ms(cause, since_ms, bucket)
-        self._add(cause, _Member(severity, since_ms, None, source, relay))
+        self._set_causes(source, (cause,))
+        since_ms = _resolve_start_ms(cause, since_ms, self._bucket_for_update(cause))
+        self._add(cause, _Member(severity, since_ms, None, source, relay and f"nodes/{relay}"))
+
+    def _set_causes(self, source: str, causes: tuple[Cause, ...]) -> None:
+        prefix, _, node_id = source.partition("nodes/")
+        row = self._columns.ids.find_row(node_id) if prefix.endswith(":") else None
+        if causes:
+            self._causes_by_source[source] = causes
+            if row is not None:
+                self._unpacked_rows.setdefault(prefix, set()).add(row)
+        else:
+            del self._causes_by_source[source]
+            if row is not None:
+                self._unpacked_rows.get(prefix, set()).discard(row)
 
     def _add(self, cause: Cause, member: _Member) -> None:
         """Stores a condition. Conditions of nodes behind an offline relay are folded into the relay's item."""
         if member.relay or cause in self._relayed_members:
             self._drop(cause)
         if member.relay:
+            self._unpack_source(member.source.removesuffix(cause.subject) + member.relay)
             self._relayed_members[cause] = member
             self._causes_by_relay.setdefault((cause.domain, member.relay), set()).add(cause)
             if self._touch_relay(cause.domain, member.relay):
@@ -254,7 +323,13 @@ class AttentionQueue:
         bucket = self._buckets.get((cause.kind, cause.domain))
         member = bucket.members.get(cause.subject) if bucket is not None else None
         member = member or self._relayed_members.get(cause)
-        return member.since_ms if member is not None else None
+        if member is not None:
+            return member.since_ms
+        if cause.kind not in self._packed:
+            return None
+        row = self._columns.ids.find_row(cause.subject.removeprefix("nodes/"))
+        entry = None if row is None else self._packed[cause.kind].get(row)
+        return entry.since_ms if entry is not None and entry.domain == cause.domain else None
 
     def is_active(self, cause: Cause) -> bool:
         """Returns whether `cause` identifies an existing condition or group item."""
@@ -262,13 +337,38 @@ class AttentionQueue:
 
     def has_any(self, kind: AttentionKind, domain: str) -> bool:
         """Returns whether there is a condition of this kind in a domain."""
-        bucket = self._buckets.get((kind, domain))
-        return bucket is not None and bool(bucket.members)
+        return self._count_members((kind, domain)) > 0
 
-    def find_affected_subjects(self, kind: AttentionKind, domain: str) -> list[str]:
-        """Returns the subjects with a condition of this kind in a domain."""
-        bucket = self._buckets.get((kind, domain))
-        return list(bucket.members) if bucket is not None else []
+    # Packed conditions.
+
+    def _list_packed(self, prefix: str) -> list[tuple[AttentionKind, PackedConditions]]:
+        return [entry for entry in self._packed.items() if entry[1].source_prefix == prefix]
+
+    def _get_packed_rows(self, kind: AttentionKind, domain: str) -> Rows:
+        packed = self._packed.get(kind)
+        return np.zeros(0, np.int64) if packed is None else packed.get_rows(domain)
+
+    def _select_unpacked(self, prefix: str, rows: Rows) -> list[int]:
+        unpacked_rows = self._unpacked_rows.get(prefix)
+        return sorted(unpacked_rows.intersection(rows.tolist())) if unpacked_rows else []
+
+    def _unpack_source(self, source: str) -> None:
+        prefix, _, node_id = source.partition("nodes/")
+        if self._list_packed(prefix) and (row := self._columns.ids.find_row(node_id)) is not None:
+            self._unpack(prefix, row)
+
+    def _unpack(self, prefix: str, row: int) -> None:
+        """Turns a node check's condition into an object, if it is packed."""
+        for kind, packed in self._list_packed(prefix):
+            if (entry := packed.get(row)) is not None:
+                packed.drop(np.array([row]))
+                cause = Cause(kind, entry.domain, self._get_subject(row))
+                source = prefix + cause.subject
+                self._set_causes(source, (cause,))
+                self._add(cause, _Member(entry.severity, entry.since_ms, None, source, ""))
+
+    def _get_subject(self, row: int) -> str:
+        return f"nodes/{self._columns.ids.get_id(row)}"
 
     # Items.
 
@@ -280,30 +380,41 @@ class AttentionQueue:
     def refresh(self, max_described: float = math.inf) -> None:
         """Rebuilds the items of every bucket that has changed.
 
-        At most `max_described` descriptions are computed. After that, ungrouped buckets are left for a later call.
+        At most `max_described` descriptions are computed. After that, ungrouped buckets and very large groups are left
+        for a later call.
         """
         for bucket_key in list(self._dirty_buckets):
             bucket = self._buckets[bucket_key]
+            packed_rows = self._get_packed_rows(*bucket_key)
             if not self._is_group(bucket_key):
                 bucket.is_grouped = False
                 if max_described > 0:
+                    for row in packed_rows.tolist():
+                        self._unpack(self._packed[bucket_key[0]].source_prefix, row)
                     max_described -= self._describe_members(bucket_key, max_described)
                 if max_described <= 0:
                     continue
+            elif cost := len(packed_rows) // PACKED_PER_DESCRIPTION:
+                if max_described <= 0:
+                    continue
+                max_described -= cost
             del self._dirty_buckets[bucket_key]
-            current_items = {item.id: item for item in self._build_items(bucket_key)}
-            for old_id in self._item_ids.get(bucket_key, ()):
-                if old_id not in current_items:
-                    self._remove_item(old_id)
-            for id_, item in current_items.items():
-                if self._items.get(id_) != item:
-                    self._items[id_] = item
-                    self.touch(id_)
-            if current_items:
-                self._item_ids[bucket_key] = tuple(current_items)
-            else:
-                self._item_ids.pop(bucket_key, None)
-                self._buckets.pop(bucket_key, None)
+            self._replace_items(bucket_key)
+
+    def _replace_items(self, bucket_key: tuple[AttentionKind, str]) -> None:
+        current_items = {item.id: item for item in self._build_items(bucket_key)}
+        for old_id in self._item_ids.get(bucket_key, ()):
+            if old_id not in current_items:
+                self._remove_item(old_id)
+        for id_, item in current_items.items():
+            if self._items.get(id_) != item:
+                self._items[id_] = item
+                self.touch(id_)
+        if current_items:
+            self._item_ids[bucket_key] = tuple(current_items)
+        else:
+            self._item_ids.pop(bucket_key, None)
+            self._buckets.pop(bucket_key, None)
 
     def touch(self, id_: str) -> None:
         """Bumps an item's revision to notify watchers of a change, including an external change such as a new mark."""
@@ -330,7 +441,11 @@ class AttentionQueue:
             for relay in relays
             for relayed_cause in self._causes_behind(Cause(item.kind, item.domain, relay))
         )
-        return len(subjects & nodes) + sum(cause.subject in nodes for cause in relayed_causes)
+        count = len(subjects & nodes) + sum(cause.subject in nodes for cause in relayed_causes)
+        if item.is_group:
+            packed_rows = self._get_packed_rows(item.kind, item.domain)
+            count += len(nodes.intersection(self._columns.subjects(packed_rows)))
+        return count
 
     def item_revision(self, id_: str) -> int:
         """Returns the revision of an item's last change."""
@@ -367,9 +482,17 @@ class AttentionQueue:
             bucket = self._buckets[bucket_key] = _Bucket()
         return bucket
 
+    def _mark_dirty(self, kind: AttentionKind, domains: Iterable[str]) -> None:
+        for domain in sorted(domains):
+            self._bucket_for_update(Cause(kind, domain, ""))
+
+    def _count_members(self, bucket_key: tuple[AttentionKind, str]) -> int:
+        bucket = self._buckets.get(bucket_key)
+        return len(bucket.members) + len(self._get_packed_rows(*bucket_key)) if bucket else 0
+
     def _is_group(self, bucket_key: tuple[AttentionKind, str]) -> bool:
-        members = self._buckets[bucket_key].members
-        return len(members) > self._group_threshold and bool(bucket_key[0].group_title)
+        is_large = self._count_members(bucket_key) > self._group_threshold
+        return is_large and bool(bucket_key[0].group_title)
 
     def _build_items(self, bucket_key: tuple[AttentionKind, str]) -> Iterator[QueueItem]:
         """Yields a single group item for a large bucket, and otherwise one item per condition."""
@@ -382,7 +505,9 @@ class AttentionQueue:
                 if domain == bucket_key[1] and relay in bucket.members
                 for severity in self._severities_behind(Cause(*bucket_key, relay))
             ]
-            yield _build_group_item(bucket_key, bucket, relayed_severities)
+            yield _build_group_item(
+                bucket_key, bucket, self._packed.get(bucket_key[0]), relayed_severities
+            )
             return
         for member in bucket.members.values():
             if member.condition is not None:
@@ -448,14 +573,20 @@ def _build_single_item(condition: Condition, relayed_severities: Sequence[int]) 
 
 
 def _build_group_item(
-    bucket_key: tuple[AttentionKind, str], bucket: _Bucket, relayed_severities: Sequence[int]
+    bucket_key: tuple[AttentionKind, str],
+    bucket: _Bucket,
+    packed: PackedConditions | None,
+    relayed_severities: Sequence[int],
 ) -> QueueItem:
     """Builds one attention item that summarizes all conditions of a kind in a domain."""
     kind, domain = bucket_key
     cause = Cause(kind, domain, f"domains/{domain}")
-    oldest = bucket.oldest(MAX_EXAMPLES)
+    count, severity, oldest = len(bucket.members), bucket.severity, bucket.oldest(MAX_EXAMPLES)
+    if packed is not None:
+        count += len(packed.get_rows(domain))
+        severity = max(severity, packed.find_max_severity(domain))
+        oldest = sorted(oldest + packed.find_oldest(domain, MAX_EXAMPLES))[:MAX_EXAMPLES]
     since_ms = oldest[0][0]
-    count = len(bucket.members)
     since = datetime.fromtimestamp(since_ms // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
     relay_note = (
         f"; {format_count(len(relayed_severities), 'more node')} behind these relays cannot be reached"
@@ -465,7 +596,7 @@ def _build_group_item(
     title = kind.group_title.format(count=count, domain=domain)
     return QueueItem(
         *cause,
-        Severity(max([bucket.severity, *relayed_severities])),
+        Severity(max([severity, *relayed_severities])),
         since_ms,
         f"{title}, starting at {since}{relay_note}",
         f"souverixctl {kind.group_next_step.format(domain=domain)}",

@@ -12,8 +12,8 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from controller.features.attention.conditions import AttentionKind, Cause
-from controller.features.attention.node_check import GroupMembers, NodeBatch, NodeCheck, Times
+from controller.features.attention.conditions import AttentionKind
+from controller.features.attention.node_check import NodeBatch, NodeCheck, Times
 from controller.features.attention.queue import AttentionQueue
 from controller.features.attention.sources import NODE_CHECKS
 from controller.features.attention.state_check import CheckContext
@@ -21,12 +21,10 @@ from controller.fleet.twin.measurements import NodeChange
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.ids import GROWTH_FRACTION
-
-Rows = npt.NDArray[np.int64]
+from controller.readmodel.row_groups import Rows
 
 #: Sets of checks are stored as bitmasks, with one bit per check.
 _BITS_BY_CHECK: Final = {check: 1 << number for number, check in enumerate(NODE_CHECKS)}
-_BITS_BY_PREFIX: Final = {check.source_prefix: bit for check, bit in _BITS_BY_CHECK.items()}
 _ALL_CHECKS: Final = sum(_BITS_BY_CHECK.values())
 _BITMASK_DTYPE: Final = np.min_scalar_type(_ALL_CHECKS)
 
@@ -47,10 +45,8 @@ class NodeScreener:
         self._queue = queue
         self._is_enabled = is_enabled
         self._evaluate_later = evaluate_later
-        #: Per-row state: the pending checks, the checks that may have a condition in the queue, and the next recheck
-        #: time.
+        #: Per-row state: the pending checks, and the next recheck time.
         self._pending_checks = np.zeros(0, _BITMASK_DTYPE)
-        self._active_checks = np.zeros(0, _BITMASK_DTYPE)
         self._due_ms = np.zeros(0, np.int64)
         #: The earliest recheck time of any row.
         self.next_due_ms = _NOT_DUE
@@ -74,16 +70,6 @@ class NodeScreener:
         self._pending_checks[rows] |= sum(map(_BITS_BY_CHECK.__getitem__, checks))
         self._has_new_marks = True
 
-    def record_conditions(self, source: str) -> None:
-        """Records that a full check found conditions for `source`, so that they can be cleared later.
-
-        Sources other than node checks are ignored.
-        """
-        prefix, _, node_id = source.partition("nodes/")
-        bit = _BITS_BY_PREFIX.get(prefix)
-        if bit is not None and (row := self._columns.ids.find_row(node_id)) is not None:
-            self._active_checks[row] |= bit
-
     def mark_due(self, now_ms: int) -> None:
         """Schedules all checks for the rows whose recheck time has arrived."""
         if self.next_due_ms <= now_ms:
@@ -101,7 +87,7 @@ class NodeScreener:
         rows = rows[self._columns.column("stale", rows) == 0]
         if not len(rows):
             return
-        pending_checks, active_checks = self._pending_checks[rows], self._active_checks[rows]
+        pending_checks = self._pending_checks[rows]
         self._pending_checks[rows] = 0
         batch = NodeBatch(context, self._columns, rows, self._requeue_at)
         present, any_marked = batch.column("present"), int(np.bitwise_or.reduce(pending_checks))
@@ -112,7 +98,7 @@ class NodeScreener:
                 if is_candidate.any():
                     is_candidate &= batch.in_stages(check.stages)
                     is_candidate[is_candidate] = self._screen(check, context, rows[is_candidate])
-                self._clear(check, rows[is_marked & ~is_candidate & (active_checks & bit != 0)])
+                self._queue.clear_rows(check.source_prefix, rows[is_marked & ~is_candidate])
 
     def _screen(self, check: NodeCheck, context: CheckContext, rows: Rows) -> npt.NDArray[np.bool_]:
         """Screens a check's candidate rows. Returns a mask of the rows that have or may have a problem."""
@@ -121,49 +107,21 @@ class NodeScreener:
             return np.ones(len(rows), np.bool_)
         has_problem = np.zeros(len(rows), np.bool_)
         for members in check.members(NodeBatch(context, self._columns, rows, self._requeue_at)):
-            is_member, since_ms, severity, _ = np.broadcast_arrays(*members[1:4], rows)
+            is_member, since_ms, severity, _ = np.broadcast_arrays(*members[1:], rows)
             is_inconclusive = is_member & (since_ms == NEVER)
             self._evaluate_later(self._sources(check, rows[is_inconclusive]))
             has_problem |= is_inconclusive
             if self._is_enabled(members.kind):
                 is_confirmed = is_member & ~is_inconclusive
-                self._put(
-                    check,
-                    members,
+                self._queue.put_rows(
+                    check.source_prefix,
+                    members.kind,
                     rows[is_confirmed],
-                    since_ms[is_confirmed],
                     severity[is_confirmed],
+                    since_ms[is_confirmed],
                 )
                 has_problem |= is_confirmed
         return has_problem
-
-    def _put(
-        self, check: NodeCheck, members: GroupMembers, rows: Rows, since_ms: Times, severities: Rows
-    ) -> None:
-        """Adds a condition to the attention queue for each node in `rows`."""
-        domains, prefix = self._columns.values["domain"].values, check.source_prefix
-        relays = self._columns.values["relay"].values
-        for subject, domain_code, relay_code, node_severity, node_since_ms in zip(
-            self._columns.subjects(rows),
-            self._columns.column("domain", rows).tolist(),
-            self._columns.column("relay", rows).tolist(),
-            severities.tolist(),
-            since_ms.tolist(),
-            strict=True,
-        ):
-            cause = Cause(members.kind, domains[domain_code], subject)
-            relay = relays[relay_code] if members.includes_relay else ""
-            self._queue.put_member(
-                prefix + subject, cause, node_severity, node_since_ms, relay and f"nodes/{relay}"
-            )
-        self._active_checks[rows] |= _BITS_BY_CHECK[check]
-
-    def _clear(self, check: NodeCheck, rows: Rows) -> None:
-        """Removes a check's conditions for the nodes in `rows`."""
-        if len(rows):
-            for source in self._sources(check, rows):
-                self._queue.put(source, ())
-            self._active_checks[rows] &= _ALL_CHECKS ^ _BITS_BY_CHECK[check]
 
     def _sources(self, check: NodeCheck, rows: Rows) -> list[str]:
         """Returns the work queue keys that run `check` on the nodes in `rows`."""
@@ -179,8 +137,5 @@ class NodeScreener:
         """Extends the per-row arrays to cover new rows in the node table."""
         if (missing_rows := len(self._columns) - len(self._pending_checks)) > 0:
             padding = (0, max(missing_rows, int(len(self._pending_checks) * GROWTH_FRACTION)))
-            self._pending_checks, self._active_checks = (
-                np.pad(self._pending_checks, padding),
-                np.pad(self._active_checks, padding),
-            )
+            self._pending_checks = np.pad(self._pending_checks, padding)
             self._due_ms = np.pad(self._due_ms, padding, constant_values=_NOT_DUE)

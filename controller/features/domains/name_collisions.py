@@ -5,7 +5,6 @@ The decisions are made in `federation/writes/node_chains.py` and `federation/syn
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from functools import partial
 
 from controller.replica.reconciler import Reconciler, ReconcileResult
@@ -25,12 +24,7 @@ class NameCollisionReconciler(Reconciler[str]):
     def enqueue_initial(self) -> None:
         """Queues the rejected domains, and all node IDs that occur in more than one domain."""
         self.queue.add(DOMAINS)
-        self.queue.scan(self._scan_nodes)
-
-    def _scan_nodes(self) -> Iterator[str | None]:
-        """Yields each node whose ID occurs in several domains, and None for every other node."""
-        for _, subject in self.state.iter_subjects_in_all_domains("nodes"):
-            yield subject if len(self.state.domains_of_subject[subject]) > 1 else None
+        self.queue.scan(self.state.table.shared_nodes.copy)
 
     def on_commit(self, applied: AppliedCommit) -> None:
         """Queues the node and domain IDs whose collision status a commit may have changed."""

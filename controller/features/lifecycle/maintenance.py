@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 
 from controller.fleet.lifecycle.transitions import end_expired_maintenance
-from controller.fleet.node_flags import EXPIRES, may_have_flags
+from controller.fleet.node_flags import EXPIRES, list_flagged_nodes
 from controller.fleet.state_view import StateView, exists, find_node_placement
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
@@ -44,10 +44,9 @@ class MaintenanceExpiry(Reconciler[Key]):
                 self._domains.add(domain)
                 self.queue.scan(partial(self._scan_nodes, domain))
 
-    def _scan_nodes(self, domain: str) -> Iterator[Key | None]:
-        for subject in self.state.iter_subjects(domain, "nodes"):
-            can_expire = may_have_flags(self.state, domain, subject, EXPIRES)
-            yield Key(domain, subject, LIFECYCLE) if can_expire else None
+    def _scan_nodes(self, domain: str) -> Iterator[Key]:
+        for subject in list_flagged_nodes(self.state, domain, EXPIRES):
+            yield Key(domain, subject, LIFECYCLE)
 
     def on_commit(self, applied: AppliedCommit) -> None:
         """Queues the nodes whose lifecycle state changed, and scans the domains that this controller took over."""

@@ -8,7 +8,6 @@ from the arrival of the latest report.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
@@ -23,7 +22,7 @@ from controller.fleet.lifecycle.evidence import (
 )
 from controller.fleet.lifecycle.stages import LifecycleTrigger
 from controller.fleet.lifecycle.transitions import TransitionRequest, apply_transition
-from controller.fleet.node_flags import MAY_TRANSITION, may_have_flags
+from controller.fleet.node_flags import MAY_TRANSITION, list_flagged_nodes
 from controller.fleet.state_view import (
     StateView,
     arrived_ms,
@@ -111,12 +110,8 @@ class LifecycleReconciler(Reconciler[str]):
             self.enqueue_initial()
             return
         for domain in domains - self._domains:
-            self.queue.scan(partial(self._scan_nodes, domain))
+            self.queue.scan(partial(list_flagged_nodes, self.state, domain, MAY_TRANSITION))
         self._domains = domains
-
-    def _scan_nodes(self, domain: str) -> Iterator[str | None]:
-        for subject in self.state.iter_subjects(domain, "nodes"):
-            yield subject if may_have_flags(self.state, domain, subject, MAY_TRANSITION) else None
 
     async def reconcile(self, key: str) -> ReconcileResult:
         """Applies a node's due lifecycle transitions, or returns the seconds until the next check."""

@@ -12,6 +12,7 @@ from contextlib import nullcontext
 from functools import partial
 
 from controller.fleet.assignment.membership import reassign_on_change, repeat_lost_arrival
+from controller.fleet.node_flags import HAS_LEFT, list_flagged_nodes
 from controller.fleet.recovery import is_recovering
 from controller.fleet.state_view import find_node_placement
 from controller.replica.reconciler import Reconciler, ReconcileResult
@@ -51,12 +52,10 @@ class LateWriteReconciler(Reconciler[str]):
         self.queue.scan(self._scan_nodes)
 
     def _scan_nodes(self) -> Iterator[str | None]:
-        recovered_domains = self._find_recently_recovered_domains()
-        for domain, subject in self.state.iter_subjects_in_all_domains("nodes"):
-            has_moved = len(self.state.domains_of_subject[subject]) > 1 or (
-                domain in recovered_domains and find_lost_arrival(self.state, subject) is not None
-            )
-            yield subject if has_moved else None
+        yield from self.state.table.shared_nodes
+        for domain in sorted(self._find_recently_recovered_domains()):
+            for subject in list_flagged_nodes(self.state, domain, HAS_LEFT):
+                yield subject if find_lost_arrival(self.state, subject) is not None else None
 
     def _find_recently_recovered_domains(self) -> set[str]:
         """Returns the domains in which the log has recently gained events of this controller's earlier incarnations."""

@@ -19,7 +19,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
-from itertools import chain, compress, repeat
+from itertools import chain, repeat
 from operator import xor
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -50,7 +50,7 @@ from federation.storage.stored_writes import (
 from souverix.trust.durable_files import sync_directory
 
 #: Version of the schema, including the encoding of its blobs and flags.
-SCHEMA_VERSION = 12
+SCHEMA_VERSION = 13
 
 #: Subject kinds that can be evicted from memory, because there may be a million of them.
 EVICTABLE_KINDS = frozenset({"nodes"})
@@ -409,17 +409,18 @@ class StoreFile:
         aspects = [unpack(value) if value else None for value in values]
         return list(map(IndexRow, page.ids, page.domains, page.subjects, marks, aspects))
 
-    def links(self, after_id: int, limit: int) -> list[tuple[int, str, str, bytes | None]]:
-        """Returns a page of (row ID, domain, subject, link event) for evictable subjects."""
-        while (page := self._read_page(f"NOT pinned, {_LINK}", after_id, limit)) is not None:
-            is_evictable, values, value_checksums = page.columns
-            checksums.verify_column("links", values, page.seeds, value_checksums)
-            if any(is_evictable):
-                links = [value or None for value in values]
-                rows = zip(page.ids, page.domains, page.subjects, links, strict=True)
-                return list(compress(rows, is_evictable))
-            after_id = page.ids[-1]
-        return []
+    def links(self, domain: str, subjects: Sequence[str]) -> dict[str, bytes]:
+        """Returns each subject's link event, which is empty if it has none. Raises `KeyError` if a row is lost."""
+        rows = self._connections.writer.execute(
+            f"SELECT subject, {_LINK} FROM subjects"  # noqa: S608 constants
+            f" WHERE domain = ? AND subject IN ({','.join('?' * len(subjects))})",
+            (self._domains[domain], *subjects),
+        )
+        by_subject = {subject: (link, checksum) for subject, link, checksum in rows}
+        links, link_checksums = zip(*map(by_subject.__getitem__, subjects), strict=True)
+        seeds = checksums.subject_seeds([domain] * len(subjects), subjects)
+        checksums.verify_column("links", links, seeds, link_checksums)
+        return dict(zip(subjects, links, strict=True))
 
     def read_column_parts(self) -> Iterator[tuple[str, bytes]]:
         """Yields the name and data of each part of the read model's checkpoint, sorted by name."""

@@ -18,7 +18,7 @@ import logging
 import sqlite3
 import time
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import lru_cache, partial
 from pathlib import Path
@@ -380,29 +380,20 @@ class Store:
         """Passes the parts of the read model's checkpoint to `load` on the worker thread. Raises `StoreFileCorrupt`."""
         return await self._run_checked(lambda: load(self._file.read_column_parts()))
 
-    async def links(self) -> AsyncIterator[list[tuple[str, str, bytes | None]]]:
-        """Yields pages of (domain, subject, link event) in the file. Later changes must be read from memory."""
-        async for page in self._pages(self._file.links):
-            yield page
+    async def links(self, domain: str, subjects: Sequence[str]) -> dict[str, bytes]:
+        """Returns the encoded link events of up to a few thousand stored nodes, without decoding their other records.
+
+        The event is empty if the node has none. Later changes must be read from memory. Raises `StoreFileCorrupt`.
+        """
+        return await self._run_checked(
+            lambda: self._file.links(domain, subjects) if subjects else {}
+        )
 
     async def scrub(self) -> None:
         """Verifies the whole file, including values that are rarely read. Raises `StoreFileCorrupt`."""
         steps = self._file.scrub(PAGE_ROWS)
         while await self._run_checked(lambda: next(steps, False)):
             pass
-
-    async def _pages(
-        self, read_page: Callable[[int, int], list[tuple[int, str, str, bytes | None]]]
-    ) -> AsyncIterator[list[tuple[str, str, bytes | None]]]:
-        after = 0
-        while True:
-            rows = await self._run_checked(
-                lambda after=after: read_page(after, PAGE_ROWS)  # type: ignore[misc]
-            )
-            if not rows:
-                return
-            after = rows[-1][0]
-            yield [row[1:] for row in rows]
 
     # Writing.
 

@@ -16,25 +16,24 @@ import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from itertools import groupby, islice
+from itertools import chain, groupby, islice
 from operator import attrgetter
 
 from google.protobuf.message import DecodeError
 
 from controller.errors.exceptions import DataRestricted
-from controller.fleet.node_flags import HAS_BLOBS, may_have_flags
+from controller.readmodel.blob_groups import BlobGroup, iter_blob_groups, read_inventories
 from controller.replica.blobs import BlobStore, BlobStoreError, chunk_digests
 from controller.replica.children import get_child_controllers
 from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
+from controller.scheduling.sliced_scan import iter_in_slices
 from controller.sync.child_budgets import ChildBudgets
 from controller.sync.driver import SessionDriver, monotonic_ms
 from federation.errors import InvalidWrite
-from federation.events.aspects import INVENTORY
 from federation.events.codec import stream_from_message
-from federation.events.identifiers import Key, Lane, StreamId
+from federation.events.identifiers import Lane, StreamId
 from federation.state.data_policy import BLOBS, restricting_domain
-from federation.state.scan import StateScan
 from federation.sync.child_limits import DataCategory
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.tasks import restart_on_failure, spawn
@@ -54,8 +53,8 @@ MAX_DEFERRED = 65_536
 #: Delay before requesting a chunk again after it could not be stored. Every retry transfers the whole chunk.
 RETRY_S = 5.0
 
-#: Number of node inventories to scan before yielding to the event loop.
-NODES_PER_BATCH = 500
+#: Number of distinct inventories whose chunks are looked up together.
+GROUPS_PER_BATCH = 64
 
 
 @dataclass(slots=True)
@@ -139,31 +138,12 @@ class BlobExchange:
         state, requests = self._replica.state, self._requests[driver]
         peer_domain = driver.session.peer_domain
         domains = state.authority.list_subtree(peer_domain) if driver.is_child else ()
-        for domain in domains:
+        async for domain in iter_in_slices(domains):
             if self._is_restricted(domain):
                 continue
-            subjects = list(state.iter_subjects(domain, "nodes"))
-            for start in range(0, len(subjects), NODES_PER_BATCH):
-                chunks_by_event = {}
-                scan = StateScan(state)
-                for subject in subjects[start : start + NODES_PER_BATCH]:
-                    if not may_have_flags(state, domain, subject, HAS_BLOBS):
-                        continue
-                    for write in scan.siblings(Key(domain, subject, INVENTORY)):
-                        stream = StreamId(domain, write.origin, Lane.TELEMETRY)
-                        chunks_by_event[stream, write.sequence] = _get_inventory_chunks(
-                            domain, write.body()
-                        )
-                missing = await self._blobs.missing_for_owners(
-                    chunk for event_chunks in chunks_by_event.values() for chunk in event_chunks
-                )
-                missing_set = set(missing)
-                for (stream, sequence), chunks in chunks_by_event.items():
-                    driver.session.delay_ack(
-                        stream, sequence, [chunk for chunk in chunks if chunk in missing_set]
-                    )
-                requests.expected.update(missing)
-                self._request(driver, requests, missing)
+            groups = iter_blob_groups(state, self._replica.nodes, domain)
+            while batch := list(islice(groups, GROUPS_PER_BATCH)):
+                await self._scan_groups(driver, requests, domain, batch)
                 await asyncio.sleep(0)
         await self._blobs.additions.wait_until_replicated()
         requests.is_scanned = True
@@ -171,6 +151,33 @@ class BlobExchange:
         if self._waiters and self._are_all_children_scanned():
             for claim in [awaited for awaited in self._waiters if not self._is_expected(awaited)]:
                 self._notify_waiters(sync_pb2.Chunk(**claim._asdict(), missing=True))
+
+    async def _scan_groups(
+        self, driver: SessionDriver, requests: _ChunkRequests, domain: str, groups: list[BlobGroup]
+    ) -> None:
+        """Requests the groups' missing chunks. Only the nodes that wait for one are read, to find their events."""
+        chunks_by_group = [
+            [
+                chunk
+                for write in group.inventories
+                for chunk in _get_inventory_chunks(domain, write.body())
+            ]
+            for group in groups
+        ]
+        missing = await self._blobs.missing_for_owners(chain.from_iterable(chunks_by_group))
+        missing_set = set(missing)
+        waiting_subjects = chain.from_iterable(
+            group.subjects
+            for group, chunks in zip(groups, chunks_by_group, strict=True)
+            if not missing_set.isdisjoint(chunks)
+        )
+        async for subject in iter_in_slices(waiting_subjects):
+            for write in read_inventories(self._replica.state, domain, subject):
+                stream = StreamId(domain, write.origin, Lane.TELEMETRY)
+                awaited = missing_set.intersection(_get_inventory_chunks(domain, write.body()))
+                driver.session.delay_ack(stream, write.sequence, awaited)
+        requests.expected.update(missing)
+        self._request(driver, requests, missing)
 
     async def _request_missing(
         self, driver: SessionDriver, requests: _ChunkRequests, chunks: Sequence[ContentClaim]

@@ -12,14 +12,12 @@ import pytest
 from controller.app import run_replica
 from controller.config.file import load_config
 from controller.config.sections import ConfigError
-from controller.features.supply.sboms.index import LiveSboms
 from controller.pki.signing import Ed25519Signer
 from controller.replica.journal import Journal
 from controller.replica.retrying_commits import LeaderTask
 from souverix.trust.transient_errors import is_transient
 from tests.unit.controller.root_files import edit, genesis_that_is_none
 from tests.unit.controller.root_files import laid_out as laid_out
-from tools.benchmarks.client import create_nodes, node_ids
 from tools.lab.federation import LocalFederation
 from tools.lab.waiting import DEADLINE_S, until
 
@@ -164,25 +162,3 @@ async def test_the_failure_of_an_essential_task_stops_the_controller(
         pytest.raises(RuntimeError, match=message),
     ):
         await live(laid_out)
-
-
-# Memory.
-
-
-async def test_startup_sbom_scan_loads_no_node_into_memory(
-    laid_out: LocalFederation,
-) -> None:
-    """Otherwise each start would read every node, and push those in use out of memory."""
-    config = load_config(laid_out.config_path("global"))
-    ids = node_ids(10)
-    async with run_replica(config) as replica:
-        await until(lambda: replica.is_leader and replica.state.authority.records, "the genesis")
-        await create_nodes(laid_out.address("global"), ids)
-    with patch.object(
-        LiveSboms, "read_host_claim", autospec=True, side_effect=LiveSboms.read_host_claim
-    ) as look:
-        async with run_replica(config) as replica:
-            await until(lambda: replica.is_leader and look.call_count >= len(ids), "the search")
-            assert not [
-                node for node in ids if replica.state.table.get_if_hot("global", f"nodes/{node}")
-            ]

@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
+import numpy as np
+
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.node_check import (
     IN_SERVICE,
     MEASUREMENTS_AND_POLICIES,
     CheckedNode,
     GroupMembers,
+    Mask,
     NodeBatch,
     node_check,
 )
@@ -54,15 +57,9 @@ NODE_RECONNECT_STUCK = AttentionKind(
 def _members_by_mode(fleet: NodeBatch) -> Iterator[GroupMembers]:
     """Selects the autonomous, disconnected and stuck nodes in a batch, for grouped attention items."""
     since_ms, limit_s = fleet.column("mode_since_ms"), fleet.limits.reconnect_stuck_after_s
+    yield GroupMembers(NODE_AUTONOMOUS, fleet.any_of("mode", Mode.AUTONOMOUS), since_ms)
     yield GroupMembers(
-        NODE_AUTONOMOUS, fleet.any_of("mode", Mode.AUTONOMOUS), since_ms, includes_relay=True
-    )
-    yield GroupMembers(
-        NODE_DISCONNECTED,
-        fleet.any_of("mode", Mode.DISCONNECTED),
-        since_ms,
-        Severity.HIGH,
-        includes_relay=True,
+        NODE_DISCONNECTED, fleet.any_of("mode", Mode.DISCONNECTED), since_ms, Severity.HIGH
     )
     is_reconnecting = fleet.any_of("mode", Mode.RETURNING, Mode.REPLAYING)
     yield GroupMembers(
@@ -118,13 +115,14 @@ NODE_FLAPPING = AttentionKind(
 )
 
 
-@node_check(
-    stages=IN_SERVICE,
-    candidates=lambda fleet: (
-        fleet.column("mode_since_ms") > fleet.now_ms - int(fleet.limits.flap_window_s * 1000)
-    ),
-    ignores=MEASUREMENTS_AND_POLICIES,
-)
+def _may_be_flapping(fleet: NodeBatch) -> Mask:
+    """Selects the nodes whose connectivity has changed recently, except new nodes that have only just connected."""
+    window_start_ms = fleet.now_ms - int(fleet.limits.flap_window_s * 1000)
+    is_recent = np.greater(fleet.column("mode_since_ms"), window_start_ms)
+    return is_recent & ~fleet.column("is_first_mode") if fleet.limits.flaps > 1 else is_recent
+
+
+@node_check(stages=IN_SERVICE, candidates=_may_be_flapping, ignores=MEASUREMENTS_AND_POLICIES)
 def check_flapping(node: CheckedNode) -> Iterator[Condition]:
     """Checks whether a node's connectivity has changed too often.
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from functools import partial
 
+import numpy as np
+
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.node_check import (
     IN_SERVICE,
@@ -28,8 +30,13 @@ from controller.fleet.lifecycle.stages import LifecycleStage
 from controller.fleet.state_view import StateView, get_effective_ms, get_subject_domains
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.hardware import check_hardware
-from controller.fleet.supply.installed import list_installed_components, verify_component
+from controller.fleet.supply.installed import (
+    InstalledComponent,
+    list_installed_components,
+    verify_component,
+)
 from controller.fleet.trust_score import TrustConcern
+from controller.fleet.twin.component_views import PRIMARY_COMPONENT
 from controller.fleet.twin.measurements import NodeChange
 from controller.readmodel.column_types import NEVER
 from federation.events.aspects import (
@@ -133,11 +140,50 @@ SUPPLY_CHAIN_VIOLATION = AttentionKind(
 def _has_supply_policy(fleet: NodeBatch) -> Mask:
     enforcement_mode = AdmissionPolicy(fleet.facts, fleet.now_ms).mode
     return fleet.where(
-        "domain", lambda domain: enforcement_mode(domain) > artifact_pb2.ENFORCEMENT_MODE_OFF
+        lambda domain: enforcement_mode(domain) > artifact_pb2.ENFORCEMENT_MODE_OFF, "domain"
     )
 
 
-@node_check(stages=IN_SERVICE, candidates=_has_supply_policy, ignores=NodeChange.MEASUREMENTS)
+def _describe_running_violation(
+    supply_policy: AdmissionPolicy, domain: str, components: Iterable[InstalledComponent]
+) -> str:
+    """Describes the first unverified component, or returns an empty string."""
+    for installed in components:
+        verdict, reason = verify_component(supply_policy, domain, installed)
+        if verdict == supply_chain_pb2.COMPONENT_VERDICT_UNVERIFIED:
+            return f"{installed.component}: {reason}"
+    return ""
+
+
+def _describe_desired_violation(
+    supply_policy: AdmissionPolicy, domain: str, versions: Iterable[tuple[str, str]]
+) -> str:
+    """Describes the first (component, version) pair without a verified artifact, or returns an empty string."""
+    coverages = (
+        supply_policy.coverage(domain, version, component)
+        for component, version in versions
+        if component != PRIMARY_COMPONENT
+    )
+    return next((coverage.message for coverage in coverages if not coverage.is_verified), "")
+
+
+def _violating_members(fleet: NodeBatch) -> Iterator[GroupMembers]:
+    """Vectorized equivalent of `check_supply_chain`."""
+    policy = AdmissionPolicy(fleet.facts, fleet.now_ms)
+    is_running = fleet.where(partial(_describe_running_violation, policy), "domain", "installed")
+    is_desired = fleet.where(
+        partial(_describe_desired_violation, policy), "domain", "target_versions"
+    )
+    severity = np.where(is_running, Severity.HIGH, Severity.MEDIUM)
+    yield GroupMembers(SUPPLY_CHAIN_VIOLATION, is_running | is_desired, fleet.now_ms, severity)
+
+
+@node_check(
+    stages=IN_SERVICE,
+    candidates=_has_supply_policy,
+    members=_violating_members,
+    ignores=NodeChange.MEASUREMENTS,
+)
 def check_supply_chain(node: CheckedNode) -> Iterator[Condition]:
     """Reports unverified software. The severity is higher if the software is already running."""
     supply_policy, domain = node.supply_policy, node.domain
@@ -145,35 +191,13 @@ def check_supply_chain(node: CheckedNode) -> Iterator[Condition]:
         return
     effective_state = node.analyzer.assignments(domain).read_node(node.subject).desired
     declared_versions = (
-        (version, governed_field.component)
+        (governed_field.component, version)
         for governed_field, version in get_declared_versions(effective_state.desired).items()
     )
-
-    def describe_first_unverified(versions: Iterable[tuple[str, str]]) -> str:
-        """Describes the first (version, component) pair without a verified artifact, or returns an empty string."""
-        coverages = (
-            supply_policy.coverage(domain, version, component)
-            for version, component in versions
-            if version
-        )
-        return next((coverage.message for coverage in coverages if not coverage.is_verified), "")
-
-    verdicts = (
-        (
-            installed_component.component,
-            *verify_component(supply_policy, domain, installed_component),
-        )
-        for installed_component in list_installed_components(node.report)
+    running_violation = _describe_running_violation(
+        supply_policy, domain, list_installed_components(node.report)
     )
-    running_violation = next(
-        (
-            f"{component}: {reason}"
-            for component, verdict, reason in verdicts
-            if verdict == supply_chain_pb2.COMPONENT_VERDICT_UNVERIFIED
-        ),
-        "",
-    )
-    desired_violation = describe_first_unverified(declared_versions)
+    desired_violation = _describe_desired_violation(supply_policy, domain, declared_versions)
     parts = [f"running software: {running_violation}"] * bool(running_violation) + [
         f"desired software: {desired_violation}"
     ] * bool(desired_violation)
@@ -212,7 +236,7 @@ def _attestation_candidates(fleet: NodeBatch) -> Mask:
     has_attested = fleet.column("integrity") > 0
     if not has_attested.any():
         return has_attested
-    return has_attested & fleet.where("domain", partial(_should_report_attestation, fleet.facts))
+    return has_attested & fleet.where(partial(_should_report_attestation, fleet.facts), "domain")
 
 
 def _unverified_members(fleet: NodeBatch) -> Iterator[GroupMembers]:

@@ -12,6 +12,7 @@ import numpy.typing as npt
 from controller.features.supply.sboms.store import PackageMatches
 from controller.readmodel.columns import Interner, NodeColumns
 from controller.readmodel.ids import GROWTH_FRACTION, INITIAL_ROWS
+from controller.readmodel.row_groups import Rows
 from souverix.v1 import artifact_pb2
 
 #: Sentinels used instead of a document number. `_NO_RELEASES` represents a node without components.
@@ -119,17 +120,18 @@ class NodeDocuments:
         """Bytes used by the arrays."""
         return self._host.nbytes + self._observed_ms.nbytes + self._releases.nbytes
 
-    def put_host(self, row: int, document: int, observed_ms: int) -> None:
-        """Records a node's host SBOM and the time at which the node generated it."""
-        self._reserve(row + 1)
+    def put_host(self, rows: Rows, document: int, observed_ms: npt.ArrayLike) -> None:
+        """Records the host SBOM that nodes share, and the time at which each node generated it."""
+        self._reserve(len(self._columns))
         self.revision += 1
-        self._host[row] = document
-        self._observed_ms[row] = observed_ms
+        self._host[rows] = document
+        self._observed_ms[rows] = observed_ms
 
-    def put_releases(self, row: int, documents: Iterable[int]) -> None:
-        """Records the SBOMs of a node's components."""
-        self._reserve(row + 1)
-        self._releases[row] = self._sets.code(tuple(sorted(set(documents))))
+    def put_releases(self, rows: Rows, documents: Iterable[int]) -> None:
+        """Records the SBOMs of the components that nodes share."""
+        self._reserve(len(self._columns))
+        self.revision += 1
+        self._releases[rows] = self._sets.code(tuple(sorted(set(documents))))
         if len(self._sets.sets) > self._max_sets:
             used_codes, positions = np.unique(self._releases, return_inverse=True)
             sets, self._sets = self._sets.sets.values, _DocumentSets()

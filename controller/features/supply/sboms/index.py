@@ -5,7 +5,7 @@ document is parsed once, in a worker thread. Until all of its chunks have arrive
 
 An indexed document applies to a node only if the node's or release's domain has also supplied it, so knowing a digest
 does not reveal another domain's SBOM. Indexed documents persist across restarts. The mapping from nodes to documents is
-rebuilt at startup.
+rebuilt at startup from the read model's columns, once for each group of nodes with the same software.
 """
 
 from __future__ import annotations
@@ -14,13 +14,12 @@ import asyncio
 import logging
 import threading
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from itertools import islice
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
-import numpy.typing as npt
 
 from controller.features.supply.sboms.exposure import (
     INVALID,
@@ -30,6 +29,7 @@ from controller.features.supply.sboms.exposure import (
     NodeDocuments,
 )
 from controller.features.supply.sboms.lineage import LineageRecorder, SbomObservation
+from controller.features.supply.sboms.pending_nodes import NodeGroup, PendingNodes
 from controller.features.supply.sboms.releases import ReleaseSbom, ReleaseSbomCache
 from controller.features.supply.sboms.sbom import (
     MAX_SBOM_BYTES,
@@ -40,19 +40,20 @@ from controller.features.supply.sboms.sbom import (
     verify_and_parse,
 )
 from controller.features.supply.sboms.store import IndexedSbom, SbomStore
-from controller.fleet.node_flags import HAS_BLOBS, may_have_flags
-from controller.fleet.state_view import find_node_placement, get_subject_domains
+from controller.fleet.state_view import find_node_placement
 from controller.fleet.supply.installed import InstalledComponent
 from controller.fleet.twin.measurements import NodeChange
-from controller.readmodel.ids import GROWTH_FRACTION
+from controller.readmodel.blob_groups import read_shared_inventories
+from controller.readmodel.row_groups import Rows, split_rows
 from controller.replica.blobs import BlobStore, BlobStoreError
 from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
+from controller.scheduling.sliced_scan import iter_in_slices
 from controller.scheduling.work_queue import WorkQueue
 from controller.sync.content.sboms import SbomExchange
 from controller.sync.content.stored_sboms import DeclaredSbom, find_declared_sbom
 from controller.telemetry import catalogue
-from federation.events.aspects import ARTIFACT, EXISTENCE, INVENTORY, PLACEMENT
+from federation.events.aspects import ARTIFACT, EXISTENCE, INVENTORY
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from federation.state.scan import StateScan
@@ -80,6 +81,8 @@ DOCUMENT_CACHE_SIZE: Final = 65_536
 
 #: A domain, and an SBOM that one of its nodes references.
 _Claim = tuple[str, SbomReference]
+
+_Work = NodeGroup | DeclaredSbom | Key | str
 
 #: The placeholder entry for a release SBOM whose chunks do not match its digest.
 _MISMATCH: Final = IndexedSbom(INVALID, "SBOM_MISMATCH", 0, 0)
@@ -109,7 +112,7 @@ class LiveSboms:
         self, replica: Replica, blobs: BlobStore, exchange: SbomExchange, path: Path
     ) -> None:
         self.nodes = NodeDocuments(replica.nodes.columns)
-        self.lineage = LineageRecorder(replica, self._requeue_all)
+        self.lineage = LineageRecorder(replica, self._requeue_domains)
         self._replica = replica
         self._blobs = blobs
         self._exchange = exchange
@@ -118,18 +121,16 @@ class LiveSboms:
         self._store: SbomStore | None = None
         self._open_lock = threading.Lock()
         errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)
-        #: Keys are node subjects, release SBOMs to index, changed artifacts, and `HOST_SBOMS_KEY`.
-        self._queue: WorkQueue[str | DeclaredSbom | Key] = WorkQueue(type(self).__name__, errors)
+        #: Keys are node groups, release SBOMs to index, changed artifacts, and `HOST_SBOMS_KEY`.
+        self._queue: WorkQueue[_Work] = WorkQueue(type(self).__name__, errors)
         self._documents: OrderedDict[ContentClaim, IndexedSbom] = OrderedDict()
-        #: Maps each missing host SBOM to the nodes that reference it.
-        self._pending_claims: dict[_Claim, set[str]] = {}
+        #: Maps each missing host SBOM to the `blobs_hash` values of the nodes that reference it.
+        self._pending_claims: dict[_Claim, set[int]] = {}
         self._release_documents: OrderedDict[DeclaredSbom, IndexedSbom] = OrderedDict()
         #: Maps each missing release SBOM to the domains whose nodes need it.
         self._waiting_releases: dict[DeclaredSbom, set[str]] = {}
-        #: Each row's code in the "installed" column at the time when the node was last indexed.
-        self._indexed_codes = np.zeros(0, np.int32)
-        #: Domains in which all nodes with components must be reindexed.
-        self._stale_domains: set[str] = set()
+        self._columns = replica.nodes.columns
+        self._pending_nodes = PendingNodes(self._columns)
 
     @property
     def store(self) -> SbomStore:
@@ -153,7 +154,8 @@ class LiveSboms:
     async def run(self) -> None:
         """Indexes all nodes, and then applies changes from the log until cancelled."""
         await self._replica.wait_until_replayed()
-        self._requeue_all()
+        self._pending_nodes.add_all()
+        self._queue.scan(self._pending_nodes.pop_groups)
         replica = self._replica
         try:
             with replica.changes.listen(self._on_commit), replica.nodes.listen(self._on_rows):
@@ -167,7 +169,10 @@ class LiveSboms:
 
     def host_sbom(self, subject: str) -> SbomClaim | None:
         """Returns a node's host SBOM reference, or None. Does not load a cold node into the state cache."""
-        return self.read_host_claim(subject)[1]
+        state_view = StateScan(self._replica.state)
+        placement = find_node_placement(state_view, subject)
+        inventory = INVENTORY.read(state_view, placement.domain, subject) if placement else None
+        return find_sbom_claim(inventory) if inventory is not None else None
 
     async def load_host_sbom(self, domain: str, claim: SbomClaim) -> Sbom | None:
         """Loads and parses a host SBOM. Returns None if it is invalid, or is not stored locally for `domain`."""
@@ -203,10 +208,10 @@ class LiveSboms:
 
     def running_components(self, row: int) -> list[RunningComponent]:
         """Returns the release and SBOM of each component on the node in `row`."""
-        domain = self._column_value("domain", row)
+        domain = self._columns.get_value("domain", row)
         return [
             self.resolve_component(domain, installed)
-            for installed in self._column_value("installed", row)
+            for installed in self._columns.get_value("installed", row)
         ]
 
     def resolve_component(
@@ -217,124 +222,79 @@ class LiveSboms:
         document = self._release_documents.get(release.sbom) if release.sbom else None
         return RunningComponent(installed_component.component, release, document)
 
-    def read_host_claim(self, subject: str) -> tuple[str, SbomClaim | None]:
-        """Returns a node's domain and host SBOM reference. The domain may be empty if there is no SBOM."""
-        state = self._replica.state
-        if not any(
-            may_have_flags(state, domain, subject, HAS_BLOBS)
-            for domain in get_subject_domains(state, subject)
-        ):
-            return "", None
-        state_view = StateScan(state)
-        placement = find_node_placement(state_view, subject)
-        winner = state_view.winner(Key(placement.domain, subject, INVENTORY)) if placement else None
-        return (
-            (placement.domain, find_sbom_claim(winner.body()))
-            if placement and winner is not None
-            else ("", None)
-        )
-
-    def _requeue_all(self) -> None:
-        self._queue.scan(self._subjects)
-
-    def _subjects(self) -> Iterator[str]:
-        return (subject for _, subject in self._replica.state.iter_subjects_in_all_domains("nodes"))
-
     def _on_commit(self, applied: AppliedCommit) -> None:
-        keys = applied.select_keys(INVENTORY, PLACEMENT, EXISTENCE)
-        self._queue.add_all(subject for _, subject, _ in keys if subject.startswith("nodes/"))
         artifacts = applied.select_keys(ARTIFACT, EXISTENCE)
         self._queue.add_all(key for key in artifacts if key.subject.startswith("artifacts/"))
         if applied.authority_changed:
             self._requeue_domains(self._releases.invalidate_all())
 
-    def _on_rows(self, rows: npt.NDArray[np.int64], change: NodeChange) -> None:
-        """Requeues the nodes whose installed components changed. Most reports leave them unchanged."""
-        columns = self._replica.nodes.columns
-        if NodeChange.FACTS in change:
-            changed_rows = rows[
-                self._get_indexed_codes()[rows] != columns.column("installed", rows)
-            ]
-            self._queue.add_all(columns.subjects(changed_rows))
-
-    def _get_indexed_codes(self) -> npt.NDArray[np.int32]:
-        """Returns the last indexed "installed" code of each node, growing the array if nodes were added."""
-        rows = len(self._replica.nodes.columns)
-        if rows > len(self._indexed_codes):
-            self._indexed_codes = np.pad(
-                self._indexed_codes,
-                (0, int(rows * (1 + GROWTH_FRACTION)) - len(self._indexed_codes)),
+    def _on_rows(self, rows: Rows, change: NodeChange) -> None:
+        if NodeChange.FACTS in change and self._pending_nodes.add_changed(rows):
+            self.nodes.revision += (
+                1  # A deleted node is not indexed again, but changes results too.
             )
-        return self._indexed_codes
+            self._queue.scan(self._pending_nodes.pop_groups)
 
     def _requeue_domains(self, domains: set[str]) -> None:
         if domains:
-            self._stale_domains |= domains
-            self._queue.scan(self._find_stale_subjects)
+            self._pending_nodes.add_domains(domains)
+            self._queue.scan(self._pending_nodes.pop_groups)
 
-    def _find_stale_subjects(self) -> Iterator[str]:
-        """Returns the nodes with installed components in the domains marked for reindexing, and clears the marks."""
-        columns = self._replica.nodes.columns
-        domains, self._stale_domains = self._stale_domains, set()
-        is_stale = columns.in_domains(domains) & (columns.column("installed") != 0)
-        return columns.subjects(np.flatnonzero(is_stale))
-
-    def _column_value(self, column: str, row: int) -> Any:
-        columns = self._replica.nodes.columns
-        return columns.values[column].values[columns.column(column).item(row)]
-
-    def _find_row(self, subject: str) -> int | None:
-        row = self._replica.nodes.columns.ids.find_row(subject.partition("/")[2])
-        return row if row is not None else self._replica.nodes.read_now(subject)
-
-    async def _process(self, key: str | DeclaredSbom | Key) -> bool:
+    async def _process(self, key: _Work) -> bool:
         """Processes a work queue key. Returns False if a document is still missing and the key should be retried."""
         if isinstance(key, DeclaredSbom):
             return await self._read_release(key)
-        if not isinstance(key, str):
-            self._requeue_domains(self._releases.invalidate(key.domain, key.subject))
-        elif key == HOST_SBOMS_KEY:
+        if isinstance(key, NodeGroup):
+            return await self._index_group(key)
+        if isinstance(key, str):
             await self._index_pending()
             return not self._pending_claims
-        else:
-            await self._index_node(key)
+        self._requeue_domains(self._releases.invalidate(key.domain, key.subject))
         return True
 
-    async def _index_node(self, subject: str) -> None:
-        """Records a node's host and release SBOMs, and queues any that are not indexed yet."""
-        domain, host_sbom = self.read_host_claim(subject)
-        document = (
-            await self._lookup_document(ContentClaim(domain, host_sbom.digest))
-            if host_sbom is not None
-            else None
-        )
-        row = self._find_row(subject)
-        if row is None:
-            return
-        if self._replica.nodes.is_dirty(subject) and self._column_value("installed", row):
-            self._replica.nodes.read_now(
-                subject
-            )  # The node may have moved to a domain with different releases.
-        observations = self._index_releases(row)
+    async def _index_group(self, group: NodeGroup) -> bool:
+        """Records the host and release SBOMs of a group, and queues any that are not indexed yet.
+
+        Returns False if the read model is too far behind to tell the group's host SBOM.
+        """
+        domain, host_sbom, document = group.domain, None, None
+        if group.blobs_hash and len(rows := group.find_remaining_rows(self._columns)):
+            inventories = read_shared_inventories(
+                self._replica.state, self._columns, domain, rows, group.blobs_hash
+            )
+            if not inventories:
+                return False
+            if (host_sbom := find_sbom_claim(inventories[0].body())) is not None:
+                document = await self._lookup_document(ContentClaim(domain, host_sbom.digest))
+        rows, host_observations = group.find_remaining_rows(self._columns), []
         if host_sbom is None:
-            self.nodes.put_host(row, NO_SBOM, 0)
+            self.nodes.put_host(rows, NO_SBOM, 0)
         else:
-            self.nodes.put_host(row, _document_number(document), host_sbom.observed_ms)
+            observed_ms = self._columns.column("inventory_ms", rows)
+            self.nodes.put_host(rows, _document_number(document), observed_ms)
             claim = (domain, host_sbom.reference)
             if document is not None:
-                observations.append(
-                    SbomObservation(host_sbom.digest, document, host_sbom.observed_ms)
-                )
+                host_observations.append(SbomObservation(host_sbom.digest, document))
             elif claim in self._pending_claims or len(self._pending_claims) < MAX_WAITING:
-                self._pending_claims.setdefault(claim, set()).add(subject)
+                self._pending_claims.setdefault(claim, set()).add(group.blobs_hash)
                 self._queue.add(HOST_SBOMS_KEY)
-        self.lineage.observe(subject, observations)
+        installed = self._columns.column("installed", rows)
+        subgroups = [
+            (subgroup, self._columns.get_value("installed", subgroup[0]))
+            for subgroup in split_rows(rows, installed)
+        ]
+        async for subgroup, components in iter_in_slices(subgroups):
+            observations = self._index_releases(domain, subgroup, components)
+            await self.lineage.observe(domain, subgroup, observations + host_observations)
+        return True
 
-    def _index_releases(self, row: int) -> list[SbomObservation]:
-        """Records the SBOMs of a node's components, queues missing SBOMs, and returns the indexed SBOMs."""
-        self._get_indexed_codes()[row] = self._replica.nodes.columns.column("installed")[row]
-        running_components, observations = self.running_components(row), []
-        self.nodes.put_releases(row, (entry.number for entry in running_components))
+    def _index_releases(
+        self, domain: str, rows: Rows, components: Iterable[InstalledComponent]
+    ) -> list[SbomObservation]:
+        """Records the SBOMs of the nodes' components, queues missing SBOMs, and returns the indexed SBOMs."""
+        running_components = [self.resolve_component(domain, each) for each in components]
+        self.nodes.put_releases(rows, (entry.number for entry in running_components))
+        observations = []
         for component, (_, artifact, version, sbom), document in running_components:
             if sbom is not None and document is not None:
                 observations.append(
@@ -343,9 +303,7 @@ class LiveSboms:
             elif sbom is not None:
                 if sbom not in self._waiting_releases:
                     self._queue.add(sbom)
-                self._waiting_releases.setdefault(sbom, set()).add(
-                    self._column_value("domain", row)
-                )
+                self._waiting_releases.setdefault(sbom, set()).add(domain)
         return observations
 
     async def _read_release(self, sbom: DeclaredSbom) -> bool:
@@ -426,10 +384,13 @@ class LiveSboms:
 
         The digest is not recorded as invalid, because the genuine document may be valid.
         """
-        for subject in self._pending_claims.pop(claim, ()):
-            row = self._find_row(subject)
-            if row is not None:
-                self.nodes.put_host(row, INVALID, 0)
+        self.nodes.put_host(self._pop_waiting_rows(claim), INVALID, 0)
+
+    def _pop_waiting_rows(self, claim: _Claim) -> Rows:
+        """Stops waiting for a host SBOM, and returns the rows of the nodes that reference it."""
+        rows = np.flatnonzero(self._columns.in_domains({claim[0]}))
+        hashes = list(self._pending_claims.pop(claim, ()))
+        return rows[np.isin(self._columns.column("blobs_hash", rows), hashes)]
 
     async def _index_batch(self, batch: dict[_Claim, Sbom | str]) -> None:
         """Adds parsed host SBOMs to the index, and requeues the nodes that were waiting for them."""
@@ -442,7 +403,8 @@ class LiveSboms:
         for claim, content_claim in content_claims.items():
             if content_claim.digest in entries:
                 self._cache_document(content_claim, entries[content_claim.digest])
-                self._queue.add_all(self._pending_claims.pop(claim, ()))
+                self._pending_nodes.add(self._pop_waiting_rows(claim))
+                self._queue.scan(self._pending_nodes.pop_groups)
 
     async def _add(self, documents: list[tuple[str, Sbom | str]]) -> dict[str, IndexedSbom]:
         added_documents = await asyncio.to_thread(self.store.add, documents)

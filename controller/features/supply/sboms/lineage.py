@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from itertools import chain, filterfalse
 from typing import Final, NamedTuple
 
 from controller.features.supply.sboms.store import IndexedSbom
@@ -11,9 +12,12 @@ from controller.fleet.state_view import StateView, exists, find_node_placement, 
 from controller.fleet.twin.component_views import (
     reported_version,
 )
+from controller.readmodel.row_groups import Rows, split_rows
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
+from controller.scheduling.sliced_scan import iter_in_slices
 from federation.events.aspects import ACTUAL_STATE, NODE_SBOM, NODE_SPEC
+from federation.state.scan import StateScan
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2
@@ -48,24 +52,51 @@ def sbom_history(lineage: facts_pb2.NodeSbom, component: str) -> list[artifact_p
 class LineageRecorder(Reconciler[str]):
     """Writes the SBOM history of the nodes for which this controller is the master-of-record.
 
-    Keys are node subjects ("nodes/{id}"). `requeue_all` must cause `observe` to be called for every node.
+    Keys are node subjects ("nodes/{id}"). `requeue` must cause `observe` to be called for all nodes in its domains.
     """
 
-    def __init__(self, replica: Replica, requeue_all: Callable[[], None]) -> None:
+    def __init__(self, replica: Replica, requeue: Callable[[set[str]], None]) -> None:
         super().__init__(replica)
-        self._requeue_all = requeue_all
+        self._requeue = requeue
         self._pending: dict[str, Sequence[SbomObservation]] = {}
 
     def enqueue_initial(self) -> None:
-        """Requeues all nodes, to record changes that the previous leader missed."""
+        """Requeues this controller's nodes, to record changes that the previous leader missed."""
         self._pending.clear()
-        self._requeue_all()
+        self._requeue(set(filter(self.has_authority, self.state.authority.records)))
 
-    def observe(self, subject: str, observed: Sequence[SbomObservation]) -> None:
-        """Queues a node's current SBOMs. Only SBOMs that differ from the latest history entries are written."""
-        if observed and self.replica.is_leader and len(self._pending) < MAX_PENDING:
-            self._pending[subject] = observed
+    async def observe(self, domain: str, rows: Rows, observed: Sequence[SbomObservation]) -> None:
+        """Queues the SBOMs that some nodes of a domain share, for the nodes whose latest history entries differ.
+
+        Of the nodes that have the same latest entries, only one is read to find out.
+        """
+        if not (observed and self.replica.is_leader and self.has_authority(domain)):
+            return
+        nodes = self.replica.nodes
+        groups = split_rows(rows, nodes.columns.column("lineage_hash", rows))
+        outdated_groups = [group for group in groups if not self._is_recorded(group, observed)]
+        async for row in iter_in_slices(chain.from_iterable(outdated_groups)):
+            subject = f"nodes/{nodes.columns.ids.get_id(row)}"
+            if len(self._pending) >= MAX_PENDING:
+                return
+            host_ms = nodes.columns.column("inventory_ms").item(row)
+            self._pending[subject] = [
+                sbom if sbom.component else sbom._replace(observed_ms=host_ms) for sbom in observed
+            ]
             self.queue.add(subject)
+
+    def _is_recorded(self, rows: Rows, observed: Sequence[SbomObservation]) -> bool:
+        """Returns whether nodes with the same `lineage_hash` are known to need no new history entry."""
+        nodes = self.replica.nodes
+        # An earlier observation that is still pending must be replaced, even if the node has reverted since.
+        if self._pending and not self._pending.keys().isdisjoint(nodes.columns.subjects(rows)):
+            return False
+        subjects = (f"nodes/{nodes.columns.ids.get_id(row)}" for row in rows)
+        sample = next(filterfalse(nodes.is_dirty, subjects), None)
+        return (
+            sample is not None
+            and not self._find_unrecorded(StateScan(self.state), sample, observed)[1]
+        )
 
     async def reconcile(self, key: str) -> ReconcileResult:
         """Adds a node's newly observed SBOMs to its SBOM history."""

@@ -136,7 +136,7 @@ class Node:
         at, columns, undecided = find_node(state, NODE), NodeColumns(), list[str]()
         columns.put("n1", at and summarize_node(state, DriftAnalyzer(state, now_ms), at))
         reads = self.history_reads
-        queue = AttentionQueue(lambda source: sources.evaluate(source)[1].conditions, 1)
+        queue = AttentionQueue(lambda source: sources.evaluate(source)[1].conditions, 1, columns)
         screening = NodeScreener(columns, queue, lambda _: True, undecided.extend)
         screening.mark(np.arange(len(columns)))
         screening.run(sources.context, 1)

@@ -54,7 +54,7 @@ async def test_read_after_closing_is_retryable(path: Path, log: Log) -> None:
     with pytest.raises(ReplicaStopping):
         opened.store.transitions(ROOT, "nodes/n1")
     with pytest.raises(ReplicaStopping):
-        await anext(opened.store.links())
+        await opened.store.links(ROOT, ["nodes/n1"])
     opened.store.raise_if_corrupt()
 
 

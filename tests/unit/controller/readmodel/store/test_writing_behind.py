@@ -122,13 +122,9 @@ async def test_link_states_are_read_separately(path: Path, log: Log) -> None:
     await stored(path, log)
     again = Opened(path, log)
     await again.open()
-    found = [row async for page in again.store.links() for row in page]
-    assert [(subject, raw is None) for _, subject, raw in found] == [
-        ("nodes/n0", True),
-        ("nodes/n1", False),
-    ]
-    assert found[1][2] is not None
-    assert event_pb2.Event.FromString(found[1][2]).link_state.reason == "linked"
+    found = await again.store.links(ROOT, ["nodes/n0", "nodes/n1"])
+    assert not found["nodes/n0"]
+    assert event_pb2.Event.FromString(found["nodes/n1"]).link_state.reason == "linked"
     await again.store.close()
 
 

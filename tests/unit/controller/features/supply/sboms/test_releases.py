@@ -187,8 +187,8 @@ def test_shared_document_sets_match_per_document_evaluation(
         patch.setattr(exposure, "SPARE_SETS", 1)
         nodes = NodeDocuments(columns)
         for row, host, releases in changes:
-            nodes.put_host(row, host, 0)
-            nodes.put_releases(row, releases)
+            nodes.put_host(np.array([row]), host, 0)
+            nodes.put_releases(np.array([row]), releases)
             plain[row] = [host, *releases]
     expected = [max(RANK[ranks.exposure(d)] for d in documents) for documents in plain.values()]
     assert nodes.evaluate(ranks, columns.in_domains({"ours"})).tolist() == [

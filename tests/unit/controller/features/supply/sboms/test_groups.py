@@ -1,0 +1,79 @@
+"""Tests that indexing nodes in groups gives each node the exposure and history of its own SBOMs."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from federation.events.aspects import INVENTORY, NODE_SBOM
+from federation.events.identifiers import Key
+from souverix.trust.documents import sha256_digest
+from tests.examples import seeds
+from tests.unit.controller.features.supply.sboms.running import (
+    FIXED,
+    HOST,
+    LOG4J,
+    add_node,
+    answer,
+    complete,
+    declare,
+    measure,
+    upload,
+    web,
+)
+from tests.unit.controller.linked_federation import Tree, tree_in
+
+AFFECTED = complete(f"{LOG4J}@2.14.1")
+LATE = complete("pkg:deb/debian/dash@1")
+NODES = [f"n{number}" for number in range(6)]
+
+
+@pytest.fixture
+async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
+    async with tree_in(tmp_path) as controllers:
+        yield controllers
+
+
+@seeds(2, thorough=30)
+async def test_random_changes_and_restarts_match_a_per_node_model(tree: Tree, seed: int) -> None:
+    chance, root = random.Random(seed), tree.add("global")
+    await tree.start()
+    await root.host.blobs.put(sha256_digest(AFFECTED), AFFECTED, "global")
+    for version, document in (("1", AFFECTED), ("2", FIXED)):
+        await declare(root, "global", version, sbom=await upload(root, document))
+    for node in NODES:
+        await add_node(root, node)
+    hosts, versions = dict.fromkeys(NODES, HOST), dict.fromkeys(NODES, "")
+    unknown = {b"": "UNKNOWN_NO_SBOM", LATE: "UNKNOWN_NOT_READ"}
+
+    for step in range(8):
+        for node in chance.choices(NODES, k=3):
+            versions[node] = chance.choice(["", "1", "2", "2"])
+            await measure(root, node, *map(web, filter(None, [versions[node]])))
+        for node in chance.choices(NODES, k=4):
+            hosts[node] = chance.choice([HOST, AFFECTED, LATE, b""])
+            inventory = INVENTORY.message(observe_time={"seconds": 1 + NODES.index(node)})
+            if hosts[node]:
+                inventory.blobs.add(name="sbom", digest=sha256_digest(hosts[node]))
+            await root.write(Key("global", f"nodes/{node}", INVENTORY), inventory)
+        if step == 4:
+            await root.host.blobs.put(sha256_digest(LATE), LATE, "global")
+            del unknown[LATE]
+        if chance.random() < 0.3:
+            await root.stop()
+            await root.start()
+        await root.clock.advance(seconds=5)
+
+        expected = {node: unknown[host] for node, host in hosts.items() if host in unknown}
+        affected = (node for node in NODES if hosts[node] == AFFECTED or versions[node] == "1")
+        await answer(root, **expected | dict.fromkeys(affected, "AFFECTED"))
+        for number, node in enumerate(NODES, 1):
+            lineage = root.body("global", f"nodes/{node}", NODE_SBOM)
+            if hosts[node] not in unknown:
+                assert lineage.versions[0].digest == sha256_digest(hosts[node])
+                assert hosts[node] == HOST or lineage.versions[0].observe_time.seconds == number
+            if versions[node]:
+                assert lineage.releases[0].software_version == versions[node]
