@@ -17,7 +17,7 @@ from controller.fleet.attestation.record import get_recorded_integrity
 from controller.fleet.attestation.states import Integrity
 from controller.fleet.enrollment.hardware import expects_tpms, get_current_tpm_evidence
 from controller.fleet.enrollment.trust_chain import get_latest_bound_quote
-from controller.fleet.gauges.reports import find_latest_report
+from controller.fleet.held_reports import find_latest_report
 from controller.fleet.lifecycle.stages import ISOLATED, get_lifecycle_stage
 from controller.fleet.revocation.nodes import (
     get_node_certificate_issuer,

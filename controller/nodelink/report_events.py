@@ -12,7 +12,7 @@ from collections.abc import Container, Iterable, Sequence
 from typing import NamedTuple
 
 from controller.fleet.gauges.outbox import GaugeOutbox, publish_reports
-from controller.fleet.gauges.reports import find_held_report
+from controller.fleet.held_reports import find_held_report
 from controller.fleet.state_view import StateView, find_node_placement, set_time
 from controller.fleet.supply.hardware import preserve_first_hardware
 from controller.fleet.twin.node import DROPPED_REPORTS_WINDOW_S

@@ -19,7 +19,7 @@ from controller.fleet.assignment.record import (
     read_assignment,
     serialize_outline,
 )
-from controller.fleet.gauges.reports import may_hold_reports
+from controller.fleet.held_reports import may_hold_reports
 from controller.fleet.twin.measurements import NodeChange
 from controller.fleet.twin.value_limits import DomainLimits
 from controller.readmodel.columns import NodeColumns

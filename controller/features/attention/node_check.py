@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.state_check import CheckContext
 from controller.fleet.attention.rules import Severity
-from controller.fleet.gauges.reports import find_latest_report
+from controller.fleet.held_reports import find_latest_report
 from controller.fleet.lifecycle.stages import MAINTENANCE, LifecycleStage, get_lifecycle_stage
 from controller.fleet.state_view import get_effective_ms, get_field_or_effective_ms
 from controller.fleet.supply.admission_policy import AdmissionPolicy

@@ -28,7 +28,7 @@ from controller.fleet.drift_waivers import (
     POLICY_FIELD,
     VERSION_FIELD,
 )
-from controller.fleet.gauges.reports import find_held_report
+from controller.fleet.held_reports import find_held_report
 from controller.fleet.lifecycle.updates import display_lifecycle
 from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.revisions.marks import RolloutId

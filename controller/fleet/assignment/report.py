@@ -8,7 +8,7 @@ from itertools import product
 from typing import NamedTuple
 
 from controller.fleet.configuration_drift import compute_configuration_hash
-from controller.fleet.gauges.reports import find_latest_report
+from controller.fleet.held_reports import find_latest_report
 from controller.fleet.state_view import StateView
 from controller.fleet.supply.applications import get_reported_updater
 from souverix.internal.v1.assignment_pb2 import StepComponent

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from controller.fleet.desired.effective import EffectiveState
 from controller.fleet.domain_rules import path_to
-from controller.fleet.gauges.reports import find_latest_report
+from controller.fleet.held_reports import find_latest_report
 from controller.fleet.state_view import StateView
 from federation.events.aspects import DOMAIN_SPEC, LINK_STATE
 from souverix.settings.time_windows import parse_windows

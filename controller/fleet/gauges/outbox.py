@@ -14,7 +14,6 @@ from typing import Final
 
 from controller.fleet.attention.rules import AttentionLimits
 from controller.fleet.gauges.changes import has_same_state, is_repetition
-from controller.fleet.gauges.reports import find_held_report, may_hold_reports
 from controller.fleet.gauges.thresholds import (
     DOMAIN_THRESHOLD_ASPECTS,
     NODE_THRESHOLD_ASPECTS,
@@ -23,6 +22,7 @@ from controller.fleet.gauges.thresholds import (
     is_clock_skewed,
     read_domain_thresholds,
 )
+from controller.fleet.held_reports import find_held_report, may_hold_reports
 from controller.fleet.state_view import StateView, arrived_ms, exists
 from federation.events.aspects import ACTUAL_STATE, LOCAL_REPORT, PLACEMENT
 from federation.events.codec import Write

@@ -41,7 +41,7 @@ from controller.fleet.drift_waivers import (
     POLICY_FIELD,
     Waivers,
 )
-from controller.fleet.gauges.reports import find_latest_report
+from controller.fleet.held_reports import find_latest_report
 from controller.fleet.state_view import (
     StateView,
     get_effective_ms,

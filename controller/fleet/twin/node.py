@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from controller.fleet.attestation.record import evaluate_integrity, get_recorded_integrity
-from controller.fleet.gauges.reports import select_latest_report
+from controller.fleet.held_reports import select_latest_report
 from controller.fleet.lifecycle.updates import display_lifecycle
 from controller.fleet.provenance import build_apply_status
 from controller.fleet.state_view import (

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from controller.fleet.gauges.outbox import BATCH_INTERVAL_MS, GaugeOutbox
-from controller.fleet.gauges.reports import find_held_report, find_latest_report
+from controller.fleet.held_reports import find_held_report, find_latest_report
 from controller.fleet.revisions.edits import write_policy
 from controller.fleet.state_view import timestamp
 from controller.pki.signing import Ed25519Signer

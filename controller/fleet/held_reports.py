@@ -1,4 +1,4 @@
-"""Finds a node's latest report, which is either the published report or a held one."""
+"""Finds a node's latest report, which is the published report or a held one (`controller.fleet.gauges`)."""
 
 from __future__ import annotations
 
