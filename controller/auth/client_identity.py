@@ -145,6 +145,8 @@ class CertificateAuthenticator:
         self._state = state
         self.now = now
         self._identity_cache: dict[bytes, ClientIdentity] = {}
+        #: The cache size at which expired certificates are next removed.
+        self._purge_size = 0
         #: The CA chain of every issuer that has been accepted since the CAs last changed.
         self._ca_chains: dict[_IssuerKey, tuple[CertificateRef, ...]] = {}
         self._calls = ActiveCalls(now, self._recheck_client)
@@ -342,8 +344,18 @@ class CertificateAuthenticator:
         return client
 
     def _cache(self, client: ClientIdentity) -> None:
+        if len(self._identity_cache) >= self._purge_size:
+            # Every renewal adds an entry, so even a small zone would eventually fill the cache.
+            now = self.now()
+            self._identity_cache = {
+                leaf: cached
+                for leaf, cached in self._identity_cache.items()
+                if now <= cached.not_after
+            }
+            self._purge_size = 2 * len(self._identity_cache)
         if len(self._identity_cache) >= MAX_CACHED:
             self._identity_cache.clear()
+            self._purge_size = 0
         self._identity_cache[client.leaf] = client
 
     def trusted_cas(self, domain: str) -> list[x509.Certificate]:

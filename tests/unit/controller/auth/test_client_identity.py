@@ -218,6 +218,14 @@ def refusal_of(region: Region, shown: Credentials, within: timedelta = timedelta
     return refused.value.reason
 
 
+def test_renewals_do_not_accumulate_in_the_cache(region: Region) -> None:
+    for hours in range(1, 9):
+        node = leaf(region, "region-a", Kind.NODE, "n1", lifetime=timedelta(hours=hours))
+        client = region.authenticator.authenticate(SecuredCall(node))
+        region.now = client.not_after + timedelta(seconds=1)
+    assert len(region.authenticator._identity_cache) <= 2  # noqa: SLF001
+
+
 def test_expired_certificate_is_accepted_within_the_grace_period(region: Region) -> None:
     node = leaf(region, "region-a", Kind.NODE, "n1", lifetime=timedelta(hours=1))
     assert region.authenticator.authenticate_der(to_der(node.leaf)).identity.name == "n1"
