@@ -133,11 +133,14 @@ async def paginate_in_slices(
     request: Message,
     items: Iterable[str],
     to_message: Callable[[str], Message | None],
+    *,
+    slice_size: int | None = None,
     **fields: Any,
 ) -> Any:
-    """Like `paginate`, but lets other tasks run in between. Use it if `to_message` is expensive."""
+    """Like `paginate`, but lets other tasks run after each slice of items. Use it if `to_message` is expensive."""
     page, messages = parse_page(request), {}
-    async with aclosing(iter_in_slices(item for item in items if item > page.after)) as remaining:
+    candidates = (item for item in items if item > page.after)
+    async with aclosing(iter_in_slices(candidates, slice_size)) as remaining:
         async for item in remaining:
             if (message := to_message(item)) is not None:
                 messages[item] = message

@@ -14,11 +14,13 @@ Item = TypeVar("Item")
 SLICE_SIZE = 64
 
 
-async def iter_in_slices(items: Iterable[Item]) -> AsyncGenerator[Item, None]:
+async def iter_in_slices(
+    items: Iterable[Item], slice_size: int | None = None
+) -> AsyncGenerator[Item, None]:
     """Yields `items`, and lets other tasks run after each slice. The state can change between slices."""
     for count, item in enumerate(items, 1):
         yield item
-        if count % SLICE_SIZE == 0:
+        if count % (slice_size or SLICE_SIZE) == 0:
             await asyncio.sleep(0)
 
 

@@ -37,7 +37,7 @@ from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext, audit_override, require_same_request
 from controller.rpc.audited_calls import ReadAudit
 from controller.rpc.missed_writes import MissedWrites
-from controller.rpc.paging import paginate
+from controller.rpc.paging import paginate, paginate_in_slices
 from controller.rpc.rules.freeze_checks import OVERRIDING_ROLE
 from controller.rpc.scopes import DomainScope, domain_filter
 from controller.rpc.services import ServicePart
@@ -253,10 +253,11 @@ class CommandService(ServicePart):
             for hlc_timestamp, command_id in list_command_ids(self._state, in_scope)
         )
         is_visible = self._replica.authorizer.build_visibility_predicate(caller)
-        reply: command_pb2.ListCommandsResponse = paginate(
+        reply: command_pb2.ListCommandsResponse = await paginate_in_slices(
             request,
             sort_keys,
             lambda sort_key: self._get_if_matching(request, sort_key.partition("/")[2], is_visible),
+            slice_size=1,  # One command can need 10,000 reads from the store.
         )
         await self._audit_log_reads(
             caller, request, (command.delivery for command in reply.commands)

@@ -121,7 +121,7 @@ async def test_deliveries_of_a_new_command_need_one_read(
     write(log, *SUBJECTS)
     opened.follow()
     await wait_until_saved(opened)
-    load, reads = StoredCommandRows.load, []
+    load, reads = StoredCommandRows.load, list[RowKey]()
 
     def count_read(rows: StoredCommandRows, key: RowKey) -> bytes | Gap:
         reads.append(key)
