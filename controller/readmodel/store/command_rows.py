@@ -66,7 +66,7 @@ class StoredCommandRows:
         self._unpack = Compression().unpack
 
     def load(self, key: RowKey) -> bytes | Gap:
-        """Returns a row's serialized aspects, or the gap around `key` if there is no such row. Raises `CorruptStore`."""
+        """Returns a row's serialized aspects, or the gap around `key` if the row is absent. Raises `CorruptStore`."""
         connection = self._connections.reader
         rows = connection.execute(_ROWS_FROM, (key, 1)).fetchall()
         next_key = _verify_key(rows[0]) if rows else None
