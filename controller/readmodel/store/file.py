@@ -22,6 +22,7 @@ from contextlib import closing, suppress
 from itertools import chain, repeat
 from operator import xor
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any, NamedTuple
 from zlib import crc32
 
@@ -148,7 +149,7 @@ class StoreBatch(NamedTuple):
     subject_count: int
     #: The new reports of stored subjects that are otherwise unchanged, by (domain, subject).
     reports: Mapping[tuple[str, str], Write] = {}
-    commands: CommandRows = {}
+    commands: CommandRows = MappingProxyType({})
 
 
 class StoredSubject(NamedTuple):
