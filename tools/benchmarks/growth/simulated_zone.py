@@ -23,6 +23,7 @@ from controller.sync.scheduler import TICK_S
 from federation.events.clock import HybridClock
 from federation.events.codec import ASPECTS, stream_from_message
 from federation.events.identifiers import Identity
+from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from federation.sync.backoff import Backoff
 from federation.sync.effects import Close, Compare, Effect, Ingest, Send
@@ -205,6 +206,9 @@ class SimulatedZone:
         built = proposal.build(os.urandom(16), "r1", 1)
         applied = self._state.apply(built.commit.offset, built.commit, built.prepared)
         self._append_to_log(built.commit)
+        self._on_commit(applied)
+
+    def _on_commit(self, applied: AppliedCommit) -> None:
         self._execute(
             self._session.on_commit(
                 monotonic_ms(),

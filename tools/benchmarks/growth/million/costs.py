@@ -35,6 +35,7 @@ FIGURES = (
 REPORT_INTERVAL_S = 300
 
 REPORTS_PER_S = 1_000
+WARM_UP_PER_S = 2_000
 
 #: The most nodes that arrive by sync before the store is filled with copies.
 MAX_ORIGINALS = 3_000
@@ -158,6 +159,10 @@ def _measure_steady_load(
         return sum(fleet.deployment.events(zone.domain, ROOT).total() for zone in fleet.zones)
 
     per_s = fleet.node_count / REPORT_INTERVAL_S
+    # In a steady state, every node has a held report and none is overdue. Otherwise, the zones would send too little
+    # or too much. One fast round of reports achieves the former, and a lead-in at the normal rate the latter.
+    fleet.offer(ReportingZone.receive_reports, WARM_UP_PER_S, fleet.node_count / WARM_UP_PER_S)
+    fleet.offer(ReportingZone.receive_reports, per_s, steady_s / 2)
     events, meter = count_events(), _CpuMeter(fleet.root, idle_cores)
     reports = fleet.offer(ReportingZone.receive_reports, per_s, steady_s)
     fleet.wait_until_current()

@@ -2,20 +2,29 @@
 
 from __future__ import annotations
 
+from controller.config.sections import AgentsSection
+from controller.fleet.gauges.outbox import GaugeOutbox
 from controller.fleet.state_view import StateView
 from controller.nodelink.budgets import BudgetAccount, NodeBudgets
 from controller.nodelink.report_events import Reporter, draft_reports, sanitize_report
+from controller.sync.driver import wall_ms
+from federation.state.applied import AppliedCommit
 from souverix.agent.v1 import nodelink_pb2
 from souverix.internal.v1 import event_pb2
 from tools.benchmarks.growth.million import records
 from tools.benchmarks.growth.million.bulk_zone import BulkZone
+from tools.lab.layout import DomainPlan, LocalLayout
 
 
 class ReportingZone(BulkZone):
     """A zone that keeps its nodes' state. Do not call `send_reports` after `receive_reports`."""
 
+    def __init__(self, layout: LocalLayout, plan: DomainPlan, numbers: range) -> None:
+        super().__init__(layout, plan, numbers)
+        self._gauges = GaugeOutbox(self._state, AgentsSection().gauge_interval_s)
+
     def receive_reports(self, count: int) -> None:
-        """Handles reports from the agents of the next `count` nodes in one commit."""
+        """Handles reports from the agents of the next `count` nodes in one commit, and publishes due gauges."""
         proposal = self._propose()
         for number in self._pick_reporters(count):
             event = records.build_report(number)
@@ -24,10 +33,23 @@ class ReportingZone(BulkZone):
             )
             reporter = Reporter(self.domain, records.NODE_ID_FORMAT % number, event.report_source)
             result = draft_reports(
-                proposal, _UnusedBudgets(), reporter, [sanitize_report(report)], {report.sequence}
+                proposal,
+                _UnusedBudgets(),
+                reporter,
+                [sanitize_report(report)],
+                {report.sequence},
+                self._gauges,
             )
             assert result.reports == 1, f"the zone did not accept a report from {reporter.node}"
         self._commit(proposal)
+        while self._gauges.find_delay_s(wall_ms()) == 0:
+            proposal = self._propose()
+            self._gauges.draft_due(proposal)
+            self._commit(proposal)
+
+    def _on_commit(self, applied: AppliedCommit) -> None:
+        self._gauges.on_commit(applied, wall_ms())
+        super()._on_commit(applied)
 
     def _apply_signed(self, commit: event_pb2.Commit) -> None:
         self._state.apply(commit.offset, commit)

@@ -9,6 +9,8 @@ from __future__ import annotations
 import time
 from functools import partial
 
+from controller.config.sections import AgentsSection
+from controller.fleet.gauges.outbox import BATCH_INTERVAL_MS
 from tools.benchmarks.deployment import cpu_s, used_cores
 from tools.benchmarks.growth.common import TIMEOUT_S, Figures, repeat_in_background
 from tools.benchmarks.growth.million.bulk_zone import BulkZone
@@ -19,9 +21,6 @@ from tools.benchmarks.resident import peak_resident_mib
 
 MAX_REPLICA_MIB = 2048
 
-#: Each node's gauges go upstream once per interval, and a zone sends those that are due in batches.
-UPSTREAM_INTERVAL_S = 3600
-BATCH_S = 10.0
 
 STANDBY = 2
 
@@ -62,8 +61,8 @@ def _run_phases(
 
     yield from _fill(fleet, nodes, rest_s)
     yield from finish("fill", 1)
-    batch_s = min(BATCH_S, steady_s)
-    per_s = fleet.node_count / UPSTREAM_INTERVAL_S
+    batch_s = min(BATCH_INTERVAL_MS / 1000, steady_s)
+    per_s = fleet.node_count / AgentsSection().gauge_interval_s
     with repeat_in_background(partial(fleet.offer, BulkZone.send_reports, per_s, batch_s, batch_s)):
         yield from _add_standby(fleet, steady_s)
         yield from finish("steady", 1, STANDBY)
