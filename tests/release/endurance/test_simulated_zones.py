@@ -20,6 +20,7 @@ def test_the_million_part_measures_every_figure_with_a_small_fleet() -> None:
             report_nodes=40,
             stored_zones=2,
             stored_nodes=100,
+            rollout_nodes=10,
             load_s=1,
             steady_s=1,
             rest_s=1,
