@@ -62,7 +62,7 @@ from controller.fleet.twin.node import LocatedNode
 from controller.fleet.twin.value_limits import (
     DomainLimits,
     ValueLimits,
-    collect_measured_values,
+    find_measured_value,
     format_limit,
     limit_deadline_ms,
     merge_value_limits,
@@ -341,10 +341,9 @@ class DriftAnalyzer:
         """Returns the measured values that violate their limits, and the time at which the next value will cross its
         limit.
         """
-        measured_values = collect_measured_values(actual)
         violations, next_violation_ms = [], sys.maxsize
         for name, (policy, limit) in sorted(limits.items()):
-            value = measured_values.get(name)
+            value = find_measured_value(actual, name)
             until_ms = limit_deadline_ms(limit, value)
             if until_ms > self.now_ms:
                 next_violation_ms = min(next_violation_ms, until_ms)

@@ -83,8 +83,10 @@ class DomainLimits:
         """Checks a report's measured values against every limit."""
         if not self._limits:
             return LimitResults()
-        values = collect_measured_values(report)
-        deadlines_ms = [limit_deadline_ms(limit, values.get(limit.value)) for limit in self._limits]
+        deadlines_ms = [
+            limit_deadline_ms(limit, find_measured_value(report, limit.value))
+            for limit in self._limits
+        ]
         return LimitResults(self._digest, tuple(deadlines_ms))
 
 
@@ -109,6 +111,15 @@ def collect_measured_values(actual: node_pb2.ActualState) -> dict[str, str]:
         for component in actual.components
         for name, value in component.values.items()
     }
+
+
+def find_measured_value(actual: node_pb2.ActualState, name: str) -> str | None:
+    """Returns the measured value "COMPONENT.VALUE", or None if it is not reported."""
+    value = None
+    for component in actual.components:
+        if name.startswith(prefix := f"{component.name}."):
+            value = component.values.get(name.removeprefix(prefix), value)
+    return value
 
 
 def limit_deadline_ms(limit: policy_pb2.ValueLimit, value: str | None) -> int:

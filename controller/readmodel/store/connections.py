@@ -10,9 +10,10 @@ import errno
 import fcntl
 import os
 import sqlite3
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice
 from pathlib import Path
+from typing import Any
 
 from controller.errors.exceptions import CheckpointCorrupt, ReplicaStopping
 from controller.eventlog.disk import close_on_error, is_unwritable_error, open_read_only
@@ -95,14 +96,7 @@ class StoreConnections:
 
         "{rows}" in `statement` stands for the value placeholders.
         """
-        remaining_rows, modified_count = iter(rows), 0
-        while chunk := list(islice(remaining_rows, ROWS_PER_STATEMENT)):
-            row = f"({', '.join('?' * len(chunk[0]))})"
-            modified_count += self.writer.execute(
-                statement.format(rows=", ".join([row] * len(chunk))),
-                list(chain.from_iterable(chunk)),
-            ).rowcount
-        return modified_count
+        return sum(cursor.rowcount for cursor in _execute_in_batches(self.writer, statement, rows))
 
     def lock(self) -> None:
         """Acquires the file lock. Raises `StoreInUse` if another process holds it, or `OSError` on an I/O error."""
@@ -183,3 +177,21 @@ class StoreConnections:
             ):
                 connection.execute(f"PRAGMA {pragma}")
         return connection
+
+
+def read_rows(
+    connection: sqlite3.Connection, statement: str, keys: Iterable[Sequence[object]]
+) -> list[Any]:
+    """Runs a query for many keys in batches. "{rows}" in `statement` stands for the keys' placeholders."""
+    return list(chain.from_iterable(_execute_in_batches(connection, statement, keys)))
+
+
+def _execute_in_batches(
+    connection: sqlite3.Connection, statement: str, rows: Iterable[Sequence[object]]
+) -> Iterator[sqlite3.Cursor]:
+    remaining_rows = iter(rows)
+    while chunk := list(islice(remaining_rows, ROWS_PER_STATEMENT)):
+        row = f"({', '.join('?' * len(chunk[0]))})"
+        yield connection.execute(
+            statement.format(rows=", ".join([row] * len(chunk))), list(chain.from_iterable(chunk))
+        )

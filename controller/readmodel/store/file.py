@@ -33,7 +33,7 @@ from controller.readmodel.store import checksums, column_parts
 from controller.readmodel.store.checksums import name_seed, read_meta, subject_seed
 from controller.readmodel.store.command_rows import COMMANDS_SCHEMA, StoredCommandRows
 from controller.readmodel.store.compression import ColumnCodec, Compression
-from controller.readmodel.store.connections import ROWS_PER_STATEMENT, StoreConnections
+from controller.readmodel.store.connections import StoreConnections, read_rows
 from controller.readmodel.store.ring_table import RingTable
 from federation.errors import CorruptStore
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE
@@ -111,6 +111,12 @@ _ASPECTS = "aspects, aspects_checksum"
 _LINK = "ifnull(link, x''), link_checksum"
 _HISTORY = "ifnull(history, x''), history_checksum"
 _RING_VALUE = f"ifnull(data, x''), ifnull(checksum, {_SEED})"
+
+#: Skips the subjects whose history is empty and intact, such as new nodes.
+_GET_HISTORIES = f"""
+SELECT domain, subject, {_HISTORY} FROM (VALUES {{rows}}) CROSS JOIN subjects ON domain = column1 AND subject = column2
+WHERE history IS NOT NULL OR history_checksum != {_SEED}
+"""  # noqa: S608 constants
 
 
 class Provenance(NamedTuple):
@@ -360,36 +366,29 @@ class StoreFile:
 
     def load_reports(self, domain: str, subjects: Sequence[str]) -> Iterator[tuple[str, bytes]]:
         """Yields (subject, `StoredSubject.report`) for the given subjects that have a report."""
-        for start in range(0, len(subjects), ROWS_PER_STATEMENT):
-            batch = subjects[start : start + ROWS_PER_STATEMENT]
-            rows = self._connections.reader.execute(
-                f"SELECT subject, data, checksum FROM subjects {self._reports.join}"  # noqa: S608 constants
-                f" WHERE domain = ? AND subject IN ({', '.join('?' * len(batch))})",
-                (self._domains.get(domain, -1), *batch),
-            ).fetchall()
-            for subject, report, checksum in rows:
-                if report:
-                    seed = subject_seed(domain, subject)
-                    yield subject, self._unpack_report(subject, report, seed, checksum)
+        statement = (
+            "SELECT subject, data, checksum FROM (VALUES {rows})"  # noqa: S608 constants
+            f" CROSS JOIN subjects ON domain = column1 AND subject = column2 {self._reports.join}"
+        )
+        keys = zip(repeat(self._domains.get(domain, -1)), subjects)
+        for subject, report, checksum in read_rows(self._connections.reader, statement, keys):
+            if report:
+                seed = subject_seed(domain, subject)
+                yield subject, self._unpack_report(subject, report, seed, checksum)
 
     def _unpack_report(self, subject: str, report: bytes, seed: int, checksum: int) -> bytes:
         return self._reports.codec.reader.unpack(checksums.verify(subject, report, seed, checksum))
 
     def history(self, domain: str, subject: str) -> bytes | None:
         """Returns a subject's serialized transitions, which may be empty, or None if the subject is not stored."""
-        return self._read_history(self._connections.reader, self._codec.reader, domain, subject)
-
-    def _read_history(
-        self, connection: sqlite3.Connection, compression: Compression, domain: str, subject: str
-    ) -> bytes | None:
-        row = connection.execute(
+        row = self._connections.reader.execute(
             f"SELECT {_HISTORY} FROM subjects WHERE domain = ? AND subject = ?",  # noqa: S608 constants
             (self._domains.get(domain, -1), subject),
         ).fetchone()
         if row is None:
             return None
         packed = checksums.verify(subject, row[0], subject_seed(domain, subject), row[1])
-        return packed and compression.unpack(packed)
+        return packed and self._codec.reader.unpack(packed)
 
     def parts(self) -> dict[str, bytes]:
         """Returns all parts of the checkpoint, except for stream index pages."""
@@ -496,11 +495,7 @@ class StoreFile:
             if not self._subject_count <= subject_count <= batch.subject_count:
                 raise CorruptStore("table subjects has missing or duplicate rows")
             column_parts.write_column_parts(connection, batch.columns)
-            histories = (
-                self._merge_history(*history_key, new_writes)
-                for history_key, new_writes in batch.histories.items()
-            )
-            self._connections.write_rows(_PUT_HISTORIES, histories)
+            self._put_histories(batch.histories)
             self.commands.put(batch.commands)
             encoded = ((name, encode()) for name, encode in batch.parts.encode.items())
             for name, data in chain(batch.parts.put.items(), encoded):
@@ -554,14 +549,21 @@ class StoreFile:
         if self._reports.put(values) != len(values):
             raise CorruptStore("table subjects has missing rows")
 
-    def _merge_history(
-        self, domain: str, subject: str, new_writes: Sequence[Write]
-    ) -> tuple[Any, ...]:
-        stored = self._read_history(self._connections.writer, self._codec.writer, domain, subject)
-        writes = unpack_history(stored, self._decoder) if stored else []
-        packed = self._codec.writer.pack(pack_history(trim_transitions([*writes, *new_writes])))
-        checksum = crc32(packed, subject_seed(domain, subject))
-        return self._get_or_add_domain(domain), subject, packed, checksum
+    def _put_histories(self, histories: Transitions) -> None:
+        """Appends transitions to the stored histories."""
+        keys = [(self._get_or_add_domain(domain), subject) for domain, subject in histories]
+        stored = {
+            row[:2]: row[2:] for row in read_rows(self._connections.writer, _GET_HISTORIES, keys)
+        }
+        codec, rows = self._codec.writer, []
+        for key, ((domain, subject), new_writes) in zip(keys, histories.items(), strict=True):
+            seed = subject_seed(domain, subject)
+            packed, checksum = stored.get(key, (b"", seed))
+            checksums.verify(subject, packed, seed, checksum)
+            writes = unpack_history(codec.unpack(packed), self._decoder) if packed else []
+            packed = codec.pack(pack_history(trim_transitions([*writes, *new_writes])))
+            rows.append((*key, packed, crc32(packed, seed)))
+        self._connections.write_rows(_PUT_HISTORIES, rows)
 
     def _get_or_add_domain(self, name: str) -> int:
         domain_id = self._domains.get(name)

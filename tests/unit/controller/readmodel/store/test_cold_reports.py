@@ -178,14 +178,14 @@ async def test_no_feature_reads_a_node_for_a_report(tmp_path: Path, master: str)
         request.spec.value_limits.add(value="app.load", max=90)
         await root.stub.CreatePolicy(request, metadata=PRINCIPAL)
         await zone.submit(partial(place, node="nodes/a", domain=ZONE, epoch=1))
-        await asyncio.sleep(15)
+        await root.clock.advance(seconds=15)
         assert root.state.table.evict(
             ZONE, "nodes/a", compute_flags(ZONE, root.state.table.peek(ZONE, "nodes/a"))
         )
 
         with patch.object(StoreFile, "load", autospec=True, side_effect=StoreFile.load) as load:
             await zone.write(Key(ZONE, "nodes/a", ACTUAL_STATE), build_report(77))
-            await asyncio.sleep(15)
+            await root.clock.advance(seconds=15)
 
         assert root.replica.nodes.columns.column("battery_pct").tolist() == [77]
         load.assert_not_called()
