@@ -81,6 +81,7 @@ def run_history(world: World, seed: int) -> None:
     world.come_to_rest()
     if world.is_staged:
         world.finish_rollouts()
+    world.change_loads_at_rest()
 
 
 def run_theft_history(world: World, seed: int) -> None:

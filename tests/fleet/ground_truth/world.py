@@ -21,7 +21,7 @@ from souverix.cli.exit_codes import ExitCode
 from souverix.node.main import main as souverix_node
 from tests.fleet.applications import Application, Applications, limit_load
 from tests.fleet.fleet import JOIN_TIME_S, Controller, Fleet
-from tests.fleet.ground_truth.claims import ClaimChecker, FalseClaim
+from tests.fleet.ground_truth.claims import NODE_DETECTION_DELAY_S, ClaimChecker, FalseClaim
 from tests.fleet.ground_truth.rollout_claims import RolloutChecker
 from tests.fleet.ground_truth.truth import MAX_LOAD, PARENTS, Horizon, NodeState, Truth
 from tests.fleet.runtime import Host, run_command
@@ -399,6 +399,14 @@ class World:
             self.advance(30)
             self.carry_bundle("region")
             self.check_claims()
+
+    def change_loads_at_rest(self) -> None:
+        """Changes every load while no other report can carry it upstream. Every second load crosses the limit."""
+        for index, (node_id, application) in enumerate(self._applications.items()):
+            load = application.load or 0
+            self.set_load(node_id, load + 1 if index % 2 else 2 * MAX_LOAD + 1 - load)
+        self.advance(NODE_DETECTION_DELAY_S + 5)
+        self.check_claims()
 
     def _do_operator_work(self) -> None:
         """Ends manual sync on network links, carries bundles, does what the attention queue asks for, and completes
