@@ -42,7 +42,7 @@ from federation.events.chain import (
     matches_seal,
 )
 from federation.events.codec import stream_from_message, stream_to_message
-from federation.events.identifiers import StreamId
+from federation.events.identifiers import Lane, StreamId
 from federation.rules.keys import KEY_SUPERSEDED
 from federation.rules.restrictions import StreamLimit
 from federation.rules.stream_index import StreamIndex
@@ -50,6 +50,7 @@ from federation.state.late_returns import may_child_return
 from federation.state.state import FederationState
 from federation.writes.receipt import can_vouch_for, is_above_writer, trim_run, validate_run
 from souverix.internal.v1 import event_pb2, sync_pb2
+from souverix.v1 import stream_pb2
 
 T = TypeVar("T")
 
@@ -157,7 +158,7 @@ def answer_find_fork(
 
     Raises:
         InvalidWrite: If a stream ID is malformed.
-        PeerError: If the query is too large.
+        PeerError: If the query is too large, or names a stream of the local lane.
     """
     if len(query.streams) > STREAMS_PER_QUERY:
         raise PeerError(f"fork query has too many streams (limit {STREAMS_PER_QUERY})")
@@ -167,7 +168,7 @@ def answer_find_fork(
             raise PeerError(
                 f"fork query has too many points for one stream (limit {POINTS_PER_QUERY})"
             )
-        stream = stream_from_message(entry.stream)
+        stream = _parse_queried_stream(entry.stream)
         if entry.points:
             points = [build_peer_position(stream, point) for point in entry.points]
             common_sequence = yield from find_last_common(state, points)
@@ -178,12 +179,19 @@ def answer_find_fork(
 
 
 def answer_show_run(state: FederationState, query: sync_pb2.ShowRun) -> LogQuery[sync_pb2.RunShown]:
-    """Returns the event run that follows the requested position. Raises `InvalidWrite` for a malformed stream ID."""
-    stream, after_sequence = stream_from_message(query.after.stream), query.after.sequence
+    """Returns the event run that follows the requested position. Raises the errors of `answer_find_fork`."""
+    stream, after_sequence = _parse_queried_stream(query.after.stream), query.after.sequence
     if after_sequence >= state.received(stream):
         return sync_pb2.RunShown()
     run = yield from read_run(state.streams[stream].index, stream, after_sequence + 1)
     return sync_pb2.RunShown(run=trim_run(run, after_sequence))
+
+
+def _parse_queried_stream(message: stream_pb2.StreamId) -> StreamId:
+    stream = stream_from_message(message)
+    if stream.lane is Lane.LOCAL:
+        raise PeerError("the peer asked about the local lane, which is never replicated")
+    return stream
 
 
 def find_last_common(state: FederationState, points: Sequence[PeerPosition]) -> LogQuery[int]:
@@ -239,6 +247,8 @@ def resolves_forks(
         peer: The peer's controller ID.
         peer_is_parent: True if the peer is the parent, and false if it is a child.
     """
+    if stream.lane is Lane.LOCAL:
+        return False
     writer = stream.origin.controller
     if writer == state.controller:
         return not is_above_writer(state, stream)
