@@ -24,6 +24,7 @@ class MemoryStore:
         self.rows: dict[tuple[str, str], bytes] = {}
         self.parts: dict[str, bytes] = {}
         self.commands: dict[RowKey, Aspects] = {}
+        self.balances: dict[RowKey, int] = {}
         self.loads = 0
         self._unsaved_reports: dict[tuple[str, str], Write] = {}
         self._dirty: set[tuple[str, str]] = set()
@@ -68,7 +69,9 @@ class MemoryStore:
         for domain, node in self._unsaved_reports:
             self.rows[domain, node] = pack_aspects(self.peek(domain, [node])[node])
         self._unsaved_reports.clear()
-        for group, rows in self._state.table.commands.take_unsaved().items():
+        changes = self._state.table.commands.take_unsaved()
+        self.balances.update(changes.balances)
+        for group, rows in changes.values.items():
             self.commands.update(
                 (format_row_key(group, name), aspects) for name, aspects in rows.items()
             )
@@ -95,6 +98,9 @@ class MemoryStore:
         prefix = format_row_key(group)
         for key in sorted(key for key in self.commands if key.startswith(prefix)):
             yield key.removeprefix(prefix), get_issue_timestamp(self.commands[key])
+        for key, balance in sorted(self.balances.items()):
+            if balance and key.startswith(prefix):
+                yield key.removeprefix(prefix), balance
 
     def load_page(self, name: str) -> Columns:
         """See `PageLoader`."""

@@ -60,6 +60,7 @@ from controller.replica.journal import Journal
 from controller.replica.recovery import POLL_INTERVAL_S
 from controller.replica.replica import Replica
 from controller.replica.retrying_commits import commit, split_submissions
+from controller.scheduling.sliced_scan import iter_in_slices
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.telemetry.commands import CommandTraces
 from federation.events.aspects import COMMAND, COMMAND_CANCEL, LIFECYCLE
@@ -200,9 +201,10 @@ class Dispatcher:
         )
         effects: list[Effect] = []
         commands = [
-            (timestamp, domain, command_id)
+            (write.stamp, domain, subject.partition("/")[2])
             for domain in self._domains
-            for timestamp, command_id in state.table.commands.iter_issued(domain)
+            async for subject in iter_in_slices(state.table.commands.list_unfinished(domain))
+            if (write := state.winner(Key(domain, subject, COMMAND))) is not None
         ]
         read_count = 0
         for _, domain, command_id in sorted(commands):

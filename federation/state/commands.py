@@ -9,8 +9,11 @@ node n1 in the domain zone has these rows:
     deliveries zone         commands/c7/n1   the delivery
     domains                 zone
     domains commands/c7     zone
+    unfinished zone         commands/c7      the command's balance (see `command_progress`)
+    unsuccessful zone       commands/c7/n1   (exists if the delivery has ever had an unsuccessful state)
 
-Rows are never deleted. A changed row stays in memory until the store has saved it, or permanently without a store.
+A balance is deleted when it reaches zero, and other rows are never deleted. A changed row stays in memory until the
+store has saved it, or permanently without a store.
 """
 
 from __future__ import annotations
@@ -25,6 +28,13 @@ from typing import Final, NamedTuple, Protocol
 from federation.events.aspects import COMMAND
 from federation.events.identifiers import Aspect
 from federation.events.merge import Siblings
+from federation.state.command_progress import (
+    UNSUCCESSFUL_STATES,
+    collect_states,
+    collect_targets,
+    hash_nodes,
+    is_finished,
+)
 
 #: The prefix of the subjects of commands ("commands/{id}") and deliveries ("commands/{id}/{node}").
 COMMAND_PREFIX: Final = "commands/"
@@ -40,11 +50,17 @@ _Values = dict[Aspect, Siblings]
 #: See `format_row_key`.
 RowKey = str
 
-#: Values by group and name.
-CommandRows = Mapping[str, Mapping[str, _Values]]
-
-#: A row's name and its `get_issue_timestamp`.
+#: A row's name and its number, which is its balance or its `get_issue_timestamp`.
 ListedRow = tuple[str, int | None]
+
+
+class CommandRows(NamedTuple):
+    """The rows that have changed since the last checkpoint."""
+
+    #: Values by group and name.
+    values: Mapping[str, Mapping[str, _Values]]
+    #: A balance of zero deletes its row.
+    balances: Mapping[RowKey, int]
 
 
 class Gap(NamedTuple):
@@ -75,7 +91,12 @@ class CommandTable:
     def __init__(self) -> None:
         self._store: SavedCommands | None = None
         self._unsaved: dict[str, dict[str, _Values]] = {}
-        self._saving: CommandRows = {}
+        self._saving: dict[str, dict[str, _Values]] = {}
+        #: The values that each (domain, subject) had before the current commit changed it.
+        self._unindexed: dict[tuple[str, str], _Values] = {}
+        #: The balances of unfinished commands, by domain and subject. A domain is loaded on first use.
+        self._balances: dict[str, dict[str, int]] = {}
+        self._unsaved_balances: dict[RowKey, int] = {}
         #: Saved values, least recently used first.
         self._cache: OrderedDict[RowKey, _Values] = OrderedDict()
         self._cached_bytes = 0
@@ -95,7 +116,7 @@ class CommandTable:
         return self._load(format_row_key(group, subject))
 
     def mutable_aspects(self, domain: str, subject: str) -> _Values:
-        """Returns the values of a command or delivery, which the caller may modify until the next `take_unsaved`."""
+        """Returns the values of a command or delivery, which the caller may modify until the next `update_indexes`."""
         rows = self._unsaved.setdefault(_get_group(domain, subject), {})
         if subject not in rows:
             rows[subject] = dict(self.get_aspects(domain, subject))
@@ -103,7 +124,39 @@ class CommandTable:
                 self._unsaved.setdefault("domains", {})[domain] = {}
                 if not _is_delivery(subject):
                     self._unsaved.setdefault(f"domains {subject}", {})[domain] = {}
+        self._unindexed.setdefault((domain, subject), dict(rows[subject]))
         return rows[subject]
+
+    def update_indexes(self) -> None:
+        """Updates the indexes that depend on values. Call it at the end of each commit."""
+        while self._unindexed:
+            (domain, subject), before = self._unindexed.popitem()
+            after = self.get_aspects(domain, subject)
+            if _is_delivery(subject):
+                self._index_delivery(domain, subject, collect_states(before), collect_states(after))
+            elif nodes := collect_targets(before) ^ collect_targets(after):
+                self._toggle_nodes(domain, subject, nodes)
+
+    def _index_delivery(
+        self, domain: str, subject: str, old_states: set[int], new_states: set[int]
+    ) -> None:
+        if not UNSUCCESSFUL_STATES.isdisjoint(new_states):
+            self._unsaved.setdefault(f"unsuccessful {domain}", {})[subject] = {}
+        if is_finished(old_states) != is_finished(new_states):
+            _, command_id, node = subject.split("/", 2)
+            self._toggle_nodes(domain, COMMAND_PREFIX + command_id, {node})
+
+    def _toggle_nodes(self, domain: str, subject: str, nodes: set[str]) -> None:
+        balances = self._load_balances(domain)
+        if balance := balances.pop(subject, 0) ^ hash_nodes(nodes):
+            balances[subject] = balance
+        self._unsaved_balances[format_row_key(f"unfinished {domain}", subject)] = balance
+
+    def _load_balances(self, domain: str) -> dict[str, int]:
+        if domain not in self._balances:
+            rows = self._scan(f"unfinished {domain}")
+            self._balances[domain] = {subject: balance for subject, balance in rows if balance}
+        return self._balances[domain]
 
     # Indexes. Names are sorted, and the iterators stay valid across commits.
 
@@ -125,6 +178,14 @@ class CommandTable:
     def iter_deliveries(self, domain: str) -> Iterator[str]:
         """Yields the subjects of a domain's deliveries."""
         return self._iter_names(f"deliveries {domain}")
+
+    def list_unfinished(self, domain: str) -> list[str]:
+        """Returns the subjects of a domain's commands that may have an unfinished delivery, or have yet to arrive."""
+        return sorted(self._load_balances(domain))
+
+    def iter_unsuccessful(self, domain: str) -> Iterator[str]:
+        """Yields the subjects of a domain's deliveries that have ever had one of `UNSUCCESSFUL_STATES`."""
+        return self._iter_names(f"unsuccessful {domain}")
 
     def iter_subjects(self, domain: str) -> Iterator[str]:
         """Yields the subjects of a domain's commands, and then those of its deliveries."""
@@ -153,7 +214,8 @@ class CommandTable:
     def take_unsaved(self) -> CommandRows:
         """Returns the changed rows, which any thread may read. Save them and call `mark_saved` before the next call."""
         self._saving, self._unsaved = self._unsaved, {}
-        return self._saving
+        balances, self._unsaved_balances = self._unsaved_balances, {}
+        return CommandRows(self._saving, balances)
 
     def mark_saved(self) -> None:
         """Lets the rows returned by `take_unsaved` be evicted, because the store has saved them."""

@@ -373,6 +373,7 @@ class FederationState:
             self.voided.add_dependents(blocked_streams, self.authority)
         if commit.HasField("repair"):
             self._apply_repair(commit, applied_commit)
+        self.table.commands.update_indexes()
         applied_commit.keys = list(dict.fromkeys(applied_commit.keys))
         self.next_offset = offset + 1
         return applied_commit

@@ -154,7 +154,7 @@ def format_stranded_nodes(nodes: list[str]) -> str:
 
 
 def _find_unfinished_commands(state: FederationState, domain: str, now_ms: int) -> Iterator[str]:
-    for subject in state.iter_subjects(domain, "commands"):
+    for subject in state.table.commands.list_unfinished(domain):
         command = COMMAND.read(state, domain, subject)
         if command is not None and command.expire_time.ToMilliseconds() > now_ms:
             keys = (

@@ -35,7 +35,7 @@ SCAN_PAGE_ROWS = 256
 COMMANDS_SCHEMA = """
 CREATE TABLE commands (
     key TEXT PRIMARY KEY,
-    timestamp BLOB NOT NULL,
+    number BLOB NOT NULL,
     key_checksum INTEGER NOT NULL,
     checksum INTEGER NOT NULL,
     aspects BLOB NOT NULL
@@ -43,14 +43,15 @@ CREATE TABLE commands (
 """
 
 _PUT = """
-INSERT INTO commands VALUES {rows} ON CONFLICT DO UPDATE SET timestamp = excluded.timestamp,
+INSERT INTO commands VALUES {rows} ON CONFLICT DO UPDATE SET number = excluded.number,
     key_checksum = excluded.key_checksum, checksum = excluded.checksum, aspects = excluded.aspects
 """
 
+_DELETE = "DELETE FROM commands WHERE key IN (VALUES {rows})"
 _ROWS_FROM = "SELECT * FROM commands WHERE key >= ? ORDER BY key LIMIT ?"
-_KEYS_FROM = "SELECT key, timestamp, key_checksum FROM commands WHERE key >= ? ORDER BY key"
+_KEYS_FROM = "SELECT key, number, key_checksum FROM commands WHERE key >= ? ORDER BY key"
 _KEY_BEFORE = (
-    "SELECT key, timestamp, key_checksum FROM commands WHERE key < ? ORDER BY key DESC LIMIT 1"
+    "SELECT key, number, key_checksum FROM commands WHERE key < ? ORDER BY key DESC LIMIT 1"
 )
 
 
@@ -93,27 +94,31 @@ class StoredCommandRows:
         page: list[ListedRow] = []
         with closing(connection.execute(_KEYS_FROM, (prefix + start,))) as rows:
             for row in rows:
-                key, timestamp = _verify_key(row), row[1]
+                key, number = _verify_key(row), row[1]
                 if not key.startswith(prefix) or len(page) > SCAN_PAGE_ROWS:
                     break
-                page.append(
-                    (key.removeprefix(prefix), int.from_bytes(timestamp) if timestamp else None)
-                )
+                page.append((key.removeprefix(prefix), int.from_bytes(number) if number else None))
         return page
 
-    def put(self, groups: CommandRows) -> None:
-        """Inserts or replaces rows within the writer's transaction."""
-        self._connections.write_rows(
+    def put(self, changes: CommandRows) -> None:
+        """Inserts, replaces and deletes rows within the writer's transaction."""
+        write_rows, balances = self._connections.write_rows, changes.balances.items()
+        write_rows(
             _PUT,
-            (self._encode(group, *row) for group, rows in groups.items() for row in rows.items()),
+            (
+                self._encode(format_row_key(group, name), get_issue_timestamp(aspects), aspects)
+                for group, rows in changes.values.items()
+                for name, aspects in rows.items()
+            ),
         )
+        write_rows(_PUT, (self._encode(key, balance, {}) for key, balance in balances if balance))
+        write_rows(_DELETE, ((key,) for key, balance in balances if not balance))
 
-    def _encode(self, group: str, name: str, aspects: Aspects) -> tuple[object, ...]:
-        key, issued = format_row_key(group, name), get_issue_timestamp(aspects)
-        timestamp = b"" if issued is None else issued.to_bytes(8)  # SQLite's integers are signed.
-        key_checksum = crc32(timestamp, checksums.name_seed(key))
+    def _encode(self, key: RowKey, number: int | None, aspects: Aspects) -> tuple[object, ...]:
+        encoded = b"" if number is None else number.to_bytes(8)  # SQLite's integers are signed.
+        key_checksum = crc32(encoded, checksums.name_seed(key))
         packed = self._pack(pack_aspects(aspects))
-        return key, timestamp, key_checksum, crc32(packed, key_checksum), packed
+        return key, encoded, key_checksum, crc32(packed, key_checksum), packed
 
     def scrub(self) -> Iterator[bool]:
         """Verifies every row. Yields True between pages, where the caller may write a batch."""
@@ -137,8 +142,8 @@ def _read_key_before(connection: sqlite3.Connection, key: RowKey) -> RowKey | No
 
 
 def _verify_key(row: tuple[Any, ...]) -> RowKey:
-    key, timestamp, key_checksum = row[:3]
-    checksums.verify(key, timestamp, checksums.name_seed(key), key_checksum)
+    key, number, key_checksum = row[:3]
+    checksums.verify(key, number, checksums.name_seed(key), key_checksum)
     return str(key)
 
 

@@ -22,7 +22,6 @@ from contextlib import closing, suppress
 from itertools import chain, repeat
 from operator import xor
 from pathlib import Path
-from types import MappingProxyType
 from typing import Any, NamedTuple
 from zlib import crc32
 
@@ -51,7 +50,7 @@ from federation.storage.stored_writes import (
 from souverix.trust.durable_files import sync_directory
 
 #: Version of the schema, including the encoding of its blobs and flags.
-SCHEMA_VERSION = 13
+SCHEMA_VERSION = 14
 
 #: Subject kinds that can be evicted from memory, because there may be a million of them.
 EVICTABLE_KINDS = frozenset({"nodes"})
@@ -155,7 +154,7 @@ class StoreBatch(NamedTuple):
     subject_count: int
     #: The new reports of stored subjects that are otherwise unchanged, by (domain, subject).
     reports: Mapping[tuple[str, str], Write] = {}
-    commands: CommandRows = MappingProxyType({})
+    commands: CommandRows = CommandRows({}, {})
 
 
 class StoredSubject(NamedTuple):

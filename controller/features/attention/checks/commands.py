@@ -92,11 +92,11 @@ class CommandFailureTracker(Tracker):
         )
 
     def all_sources(self) -> Iterator[str]:
-        """Yields all command deliveries."""
+        """Yields the deliveries that have ever been unsuccessful."""
         commands = committed_state(self.state_view).table.commands
         for domain in commands.list_domains():
             if domain in get_authority_table(self.state_view).records:
-                yield from (f"{domain}/{subject}" for subject in commands.iter_deliveries(domain))
+                yield from (f"{domain}/{subject}" for subject in commands.iter_unsuccessful(domain))
 
     def owning_source(self, source: str) -> str:
         """Returns the command that a delivery belongs to."""

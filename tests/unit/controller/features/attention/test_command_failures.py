@@ -32,14 +32,17 @@ def test_affected_sources_give_the_same_result_as_a_full_scan(
     context = CheckContext(
         root.state, AttentionLimits(), ROOT, root.now_ms, count_nodes=lambda _: 0
     )
-    incremental, full = CommandFailureTracker(root.state), CommandFailureTracker(root.state)
+    incremental, indexed, full = (CommandFailureTracker(root.state) for _ in range(3))
     command = f"{ROOT}/commands/c1"
     for node, delivery in changes:
         root.submit(partial(record, node, delivery))
         assert root.last_applied is not None
         for source in incremental.affected_sources(root.last_applied):
             incremental.evaluate(context, source)
-        for source in full.all_sources():
-            full.evaluate(context, source)
+        for subject in root.state.table.commands.iter_deliveries(ROOT):
+            full.evaluate(context, f"{ROOT}/{subject}")
+        for source in indexed.all_sources():
+            indexed.evaluate(context, source)
 
         assert incremental.evaluate(context, command) == full.evaluate(context, command)
+        assert indexed.evaluate(context, command) == full.evaluate(context, command)

@@ -6,6 +6,7 @@ import asyncio
 import sqlite3
 import tempfile
 from contextlib import closing, suppress
+from functools import partial
 from itertools import product
 from pathlib import Path
 
@@ -13,11 +14,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from controller.fleet.commands.messages import FINISHED
 from controller.readmodel.store.command_rows import StoredCommandRows
 from controller.readmodel.store.connections import StoreFileCorrupt
 from federation.events.aspects import COMMAND, DELIVERY
+from federation.events.identifiers import Aspect
 from federation.state.commands import Gap, RowKey, format_row_key
-from souverix.internal.v1 import facts_pb2
+from federation.writes.placement import MOVED_ASPECTS
+from federation.writes.proposal import Proposal
+from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import command_pb2
 from tests.clock import virtual_clock
 from tests.examples import examples
@@ -111,7 +116,7 @@ async def test_write_during_a_checkpoint_does_not_change_that_checkpoint(log: Lo
     write(log, "commands/a")
     commands.mark_saved()
 
-    assert saving[f"commands {ROOT}"]["commands/a"] == first
+    assert saving.values[f"commands {ROOT}"]["commands/a"] == first
     assert commands.get_aspects(ROOT, "commands/a") != first
 
 
@@ -167,3 +172,81 @@ async def test_lost_row_is_found_at_startup(path: Path, log: Log) -> None:
     replica = Opened(path, log)
     assert await replica.open() == 0
     await replica.store.close()
+
+
+#: A command record with its targets, or a delivery record with its node and state.
+Record = frozenset[str] | tuple[str, int]
+
+
+def draft_record(record: Record, is_concurrent: bool, proposal: Proposal) -> None:
+    context = () if is_concurrent else None
+    if isinstance(record, frozenset):
+        fact = facts_pb2.CommandFact(command_id="a", nodes=sorted(record))
+        proposal.write(ROOT, "commands/a", COMMAND, fact, principal="a", context=context)
+    else:
+        node, state = record
+        delivery = command_pb2.Delivery(state=command_pb2.DeliveryState.Name(state))
+        proposal.write(
+            ROOT, f"commands/a/{node}", DELIVERY, delivery, principal="a", context=context
+        )
+
+
+async def check_unfinished_index(path: Path, steps: list[tuple[Record, bool, bool]]) -> None:
+    log = Log()
+    replica, table = Opened(path, log), log.controller.state.table
+    await replica.open()
+    try:
+        for record, is_concurrent, restarts in steps:
+            log.controller.submit(partial(draft_record, record, is_concurrent))
+            log.hash_new()
+            replica.follow()
+            if restarts:
+                await replica.store.close()
+                replica = Opened(path, log)
+                assert await replica.open() == log.controller.state.next_offset
+            facts = table.peek(ROOT, "commands/a").get(COMMAND, ())
+            targets = {node for fact in facts for node in fact.body().nodes}
+            finished = {
+                node
+                for node in "xy"
+                if (writes := table.peek(ROOT, f"commands/a/{node}").get(DELIVERY))
+                and all(each.body().state in FINISHED for each in writes)
+            }
+            expected = [] if targets == finished else ["commands/a"]
+            assert replica.state.table.commands.list_unfinished(ROOT) == expected
+    finally:
+        await replica.store.close()
+
+
+NODES = st.sampled_from("xy")
+RECORDS = st.frozensets(NODES) | st.tuples(
+    NODES, st.sampled_from(command_pb2.DeliveryState.values())
+)
+
+
+@examples(percent=50)
+@given(st.lists(st.tuples(RECORDS, st.booleans(), st.booleans()), min_size=3, max_size=8))
+def test_unfinished_commands_match_a_scan_of_the_deliveries(
+    steps: list[tuple[Record, bool, bool]],
+) -> None:
+    with tempfile.TemporaryDirectory() as directory:
+        asyncio.run(check_unfinished_index(Path(directory) / "store.sqlite", steps))
+
+
+async def test_node_records_under_a_commands_name_do_not_damage_the_store(
+    opened: Opened, log: Log
+) -> None:
+    def draft(aspect: Aspect, proposal: Proposal) -> None:
+        body, moved_from = getattr(event_pb2.Event(), aspect), event_pb2.MovedFrom(domain="x")
+        for subject in ("commands/a", "commands/a/n1"):
+            proposal.write(ROOT, subject, aspect, body, principal="a", moved_from=moved_from)
+
+    for _ in range(2):
+        for aspect in MOVED_ASPECTS:
+            log.controller.submit(partial(draft, aspect))
+        log.hash_new()
+        opened.follow()
+        await wait_until_saved(opened)
+
+    await opened.store.scrub()
+    assert contents(opened.state) == contents(log.controller.state)
