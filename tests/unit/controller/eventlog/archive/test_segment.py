@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+
 import pytest
 import zstandard
 from hypothesis import given
@@ -46,19 +48,21 @@ def test_segment_round_trips(bodies: list[bytes], first: int, max_bytes: int) ->
     assert len(page) == 1 or sum(len(commit) for _, commit in page) <= max_bytes
 
 
-@given(st.data())
-def test_every_single_byte_change_is_detected(data: st.DataObject) -> None:
+def test_no_single_byte_change_alters_a_segment_unnoticed() -> None:
     commits = [(7 + number, b"commit %d" % number) for number in range(9)]
     whole = encoded(commits)
-    at = data.draw(st.integers(0, len(whole) - 1))
-    changed = bytearray(whole)
-    changed[at] ^= data.draw(st.integers(1, 255))
-    try:
-        content = decode_segment(bytes(changed))
-    except LogCorrupt:
-        return
-    # What the chain does not cover is the log's nonce and the offset: these are in the file's name, too.
-    assert content.segment != build_segment(NONCE, BEFORE, commits)
+    original = decode_segment(whole)
+    for position, mask in itertools.product(range(len(whole)), range(1, 256)):
+        changed = bytearray(whole)
+        changed[position] ^= mask
+        try:
+            content = decode_segment(bytes(changed))
+        except LogCorrupt:
+            continue
+        assert (content.commits, content.hashes) == (original.commits, original.hashes)
+        # The chain does not cover the log's nonce and the offset, which are also in the file's name. After the
+        # header, only bits without meaning can change, such as zstd's Unused_Bit (RFC 8878).
+        assert (content.segment != original.segment) == (position < HEADER_BYTES)
 
 
 @pytest.mark.parametrize("kept", [0, 5, HEADER_BYTES - 1, HEADER_BYTES, HEADER_BYTES + 9, -1])
