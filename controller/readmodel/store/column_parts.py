@@ -57,7 +57,7 @@ def read_column_parts(connection: sqlite3.Connection) -> Iterator[tuple[str, byt
 
 
 def iter_verified_parts(connection: sqlite3.Connection) -> Iterator[tuple[str, bytes]]:
-    """Like `read_column_parts`, but does not decompress. Skips parts that are dropped during the iteration."""
+    """Yields the compressed parts, except those that are dropped during the iteration. Raises `CorruptStore`."""
     try:
         part_checksums = dict(connection.execute(_LIST))
         checksums.verify_total(connection, "column_parts", sum(part_checksums.values()))
