@@ -1,5 +1,5 @@
 """Per-node bit flags that stay in memory when a node is evicted, so that a fleet-wide scan loads only
-relevant nodes.
+relevant nodes. Enrollments are evicted too, because every node has one.
 """
 
 from __future__ import annotations
@@ -7,6 +7,7 @@ from __future__ import annotations
 from controller.fleet.lifecycle.evidence import is_stable
 from federation.events.aspects import (
     ACTUAL_STATE,
+    ENROLLMENT,
     EXISTENCE,
     INVENTORY,
     LIFECYCLE,
@@ -16,7 +17,7 @@ from federation.events.aspects import (
 from federation.events.codec import Write
 from federation.state.state import FederationState
 from federation.state.table import Aspects
-from souverix.v1 import lifecycle_pb2, node_pb2
+from souverix.v1 import enrollment_pb2, lifecycle_pb2, node_pb2, tpm_pb2
 
 #: The node exists, and this domain is its home.
 IS_HOME = 1
@@ -37,10 +38,18 @@ MAY_TRANSITION = 16
 #: The node has been moved out of this domain.
 HAS_LEFT = 32
 
+#: The enrollment is pending, or gave a known TPM new keys.
+MAY_NEED_REVIEW = 64
+
 
 def compute_flags(domain: str, aspects: Aspects) -> int:
     """Computes a subject's flags. The subject must have no concurrent values."""
     flags = 0
+    if enrollment := aspects.get(ENROLLMENT):
+        record = enrollment[0].body_as(ENROLLMENT)
+        has_new_keys = record.tpm.case in (tpm_pb2.TPM_CASE_CLEARED, tpm_pb2.TPM_CASE_REINSTALLED)
+        if has_new_keys or record.stage == enrollment_pb2.ENROLLMENT_STAGE_PENDING:
+            flags |= MAY_NEED_REVIEW
     placement, existence = aspects.get(PLACEMENT), aspects.get(EXISTENCE)
     is_deleted = existence and not existence[0].body_as(EXISTENCE).exists
     if placement:
@@ -87,7 +96,11 @@ def may_have_flags(state: FederationState, domain: str, subject: str, mask: int)
     return flags is None or bool(flags & mask)
 
 
-def list_flagged_nodes(state: FederationState, domain: str, mask: int) -> list[str]:
-    """Returns the subjects of a domain's nodes for which `may_have_flags` is true."""
-    subjects = state.table.list_marked(domain, mask)
-    return [subject for subject in subjects if subject.startswith("nodes/")]
+def list_flagged(
+    state: FederationState, domain: str, mask: int, collection: str = "nodes"
+) -> list[str]:
+    """Returns the subjects in one of a domain's collections for which `may_have_flags` is true."""
+    if (domain, collection) not in state.table.subjects:
+        return []
+    prefix = f"{collection}/"
+    return [name for name in state.table.list_marked(domain, mask) if name.startswith(prefix)]

@@ -25,7 +25,7 @@ from controller.fleet.commands.targets import delivered_domains
 from controller.fleet.connectivity.due import estimate_connect_s
 from controller.fleet.connectivity.spectrum import VISIT_COMPLETE, Mode
 from controller.fleet.connectivity.table import ABSENT_MODES, Disconnect, ModeChange
-from controller.fleet.node_flags import HAS_LINK, list_flagged_nodes
+from controller.fleet.node_flags import HAS_LINK, list_flagged
 from controller.fleet.state_view import exists, find_node_placement, timestamp
 from controller.nodelink.connectivity_history import STORM_NODES, ChangeQueue, PendingChange
 from controller.nodelink.last_observation import LastObservation
@@ -355,7 +355,7 @@ class ConnectivityRecorder:
         """Yields (subject, domain, link state) for this controller's nodes."""
         state = self._replica.state
         for domain in sorted(self._served_domains):
-            subjects = iter(list_flagged_nodes(state, domain, HAS_LINK))
+            subjects = iter(list_flagged(state, domain, HAS_LINK))
             while batch := list(islice(subjects, NODES_PER_SLICE)):
                 evicted = [name for name in batch if state.table.mark(domain, name) is not None]
                 events = await self._replica.store.links(domain, evicted)

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from controller.fleet.node_flags import HAS_BLOBS, list_flagged_nodes
+from controller.fleet.node_flags import HAS_BLOBS, list_flagged
 from controller.readmodel.columns import READ, NodeColumns
 from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.node_summary import hash_blob_references
@@ -69,7 +69,7 @@ def iter_blob_groups(
     # No row describes a node that has changed, has moved away, or has not been registered yet.
     ungrouped = set(filter(unread.__contains__, subjects)) if unread else set()
     if len(rows) < len(subjects):
-        flagged = set(list_flagged_nodes(state, domain, HAS_BLOBS))
+        flagged = set(list_flagged(state, domain, HAS_BLOBS))
         ungrouped |= flagged.difference(columns.subjects(rows))
     hashes = columns.column("blobs_hash", rows)
     for indexes in split_rows(np.arange(len(rows)), hashes):

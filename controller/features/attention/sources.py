@@ -20,6 +20,7 @@ from controller.features.attention.state_check import (
     Tracker,
 )
 from controller.fleet.attention.rules import AttentionLimits
+from controller.fleet.node_flags import list_flagged
 from controller.fleet.revisions.sites import has_manual_link
 from controller.fleet.state_view import StateView, committed_state, get_authority_table
 from controller.fleet.supply.admission_policy import AdmissionPolicy
@@ -110,7 +111,13 @@ class SourceEvaluator:
         state = committed_state(self._context.state_view)
         for domain in self._domains():
             for name, check in _SUBJECT_CHECKS.items():
-                for subject in state.iter_subjects(domain, check.collection):
+                # Flags describe only the current state.
+                subjects = (
+                    iter(list_flagged(state, domain, check.flags, check.collection))
+                    if check.flags and state is self._context.state_view
+                    else state.iter_subjects(domain, check.collection)
+                )
+                for subject in subjects:
                     yield f"{name}/{domain}/{subject}"
 
     def iter_domain_sources(self) -> Iterator[str]:

@@ -40,6 +40,7 @@ class SubjectCheck(NamedTuple):
     """See `subject_check`."""
 
     collection: str
+    flags: int
     evaluate: CheckSubject
 
 
@@ -50,9 +51,12 @@ class DomainCheck(NamedTuple):
     evaluate: CheckDomain
 
 
-def subject_check(collection: str) -> Callable[[CheckSubject], SubjectCheck]:
-    """Declares a check for every subject in a collection, such as "artifacts". It reruns when the subject changes."""
-    return lambda evaluate: SubjectCheck(collection, evaluate)
+def subject_check(collection: str, *, flags: int = 0) -> Callable[[CheckSubject], SubjectCheck]:
+    """Declares a check for every subject in a collection, such as "artifacts". It reruns when the subject changes.
+
+    If `flags` is set, evicted subjects without any of these flags (see `node_flags.py`) are skipped at startup.
+    """
+    return lambda evaluate: SubjectCheck(collection, flags, evaluate)
 
 
 def domain_check(*aspects: Aspect[Any]) -> Callable[[CheckDomain], DomainCheck]:

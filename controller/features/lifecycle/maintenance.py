@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 
 from controller.fleet.lifecycle.transitions import end_expired_maintenance
-from controller.fleet.node_flags import EXPIRES, list_flagged_nodes
+from controller.fleet.node_flags import EXPIRES, list_flagged
 from controller.fleet.state_view import StateView, exists, find_node_placement
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
@@ -45,7 +45,7 @@ class MaintenanceExpiry(Reconciler[Key]):
                 self.queue.scan(partial(self._scan_nodes, domain))
 
     def _scan_nodes(self, domain: str) -> Iterator[Key]:
-        for subject in list_flagged_nodes(self.state, domain, EXPIRES):
+        for subject in list_flagged(self.state, domain, EXPIRES):
             yield Key(domain, subject, LIFECYCLE)
 
     def on_commit(self, applied: AppliedCommit) -> None:

@@ -22,7 +22,7 @@ from controller.fleet.lifecycle.evidence import (
 )
 from controller.fleet.lifecycle.stages import LifecycleTrigger
 from controller.fleet.lifecycle.transitions import TransitionRequest, apply_transition
-from controller.fleet.node_flags import MAY_TRANSITION, list_flagged_nodes
+from controller.fleet.node_flags import MAY_TRANSITION, list_flagged
 from controller.fleet.state_view import (
     StateView,
     arrived_ms,
@@ -110,7 +110,7 @@ class LifecycleReconciler(Reconciler[str]):
             self.enqueue_initial()
             return
         for domain in domains - self._domains:
-            self.queue.scan(partial(list_flagged_nodes, self.state, domain, MAY_TRANSITION))
+            self.queue.scan(partial(list_flagged, self.state, domain, MAY_TRANSITION))
         self._domains = domains
 
     async def reconcile(self, key: str) -> ReconcileResult:

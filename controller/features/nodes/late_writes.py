@@ -12,7 +12,7 @@ from contextlib import nullcontext
 from functools import partial
 
 from controller.fleet.assignment.membership import reassign_on_change, repeat_lost_arrival
-from controller.fleet.node_flags import HAS_LEFT, list_flagged_nodes
+from controller.fleet.node_flags import HAS_LEFT, list_flagged
 from controller.fleet.recovery import is_recovering
 from controller.fleet.state_view import find_node_placement
 from controller.replica.reconciler import Reconciler, ReconcileResult
@@ -54,7 +54,7 @@ class LateWriteReconciler(Reconciler[str]):
     def _scan_nodes(self) -> Iterator[str | None]:
         yield from self.state.table.shared_nodes
         for domain in sorted(self._find_recently_recovered_domains()):
-            for subject in list_flagged_nodes(self.state, domain, HAS_LEFT):
+            for subject in list_flagged(self.state, domain, HAS_LEFT):
                 yield subject if find_lost_arrival(self.state, subject) is not None else None
 
     def _find_recently_recovered_domains(self) -> set[str]:

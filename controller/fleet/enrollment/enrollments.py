@@ -20,6 +20,7 @@ from controller.fleet.enrollment.stages import (
     advance_stage,
     evaluate_stage,
 )
+from controller.fleet.node_flags import MAY_NEED_REVIEW, list_flagged
 from controller.fleet.state_view import (
     StateView,
     find_node_placement,
@@ -366,8 +367,9 @@ class EnrollmentIndex:
         self._entries: dict[str, set[Key]] | None = None
         for domain, subject in state.iter_subjects_in_all_domains(tokens.COLLECTION):
             self._update_counts(Key(domain, subject, JOIN_TOKEN))
-        for domain, subject in state.iter_subjects_in_all_domains(COLLECTION):
-            self._update_counts(Key(domain, subject, ENROLLMENT))
+        for domain in state.table.domains_of_kind.get(COLLECTION, ()):
+            for subject in list_flagged(state, domain, MAY_NEED_REVIEW, COLLECTION):
+                self._update_counts(Key(domain, subject, ENROLLMENT))
 
     def on_commit(self, applied: AppliedCommit) -> None:
         """Updates the index after a commit."""

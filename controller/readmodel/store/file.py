@@ -53,7 +53,7 @@ from souverix.trust.durable_files import sync_directory
 SCHEMA_VERSION = 14
 
 #: Subject kinds that can be evicted from memory, because there may be a million of them.
-EVICTABLE_KINDS = frozenset({"nodes"})
+EVICTABLE_KINDS = frozenset({"nodes", "enrollments"})
 
 _SCHEMA = """
 CREATE TABLE meta (name TEXT PRIMARY KEY, checksum INTEGER NOT NULL, value BLOB NOT NULL) STRICT, WITHOUT ROWID;

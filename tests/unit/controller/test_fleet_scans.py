@@ -20,7 +20,7 @@ from federation.events.identifiers import Aspect, Key
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
 from souverix.trust.documents import sha256_digest
-from souverix.v1 import attention_pb2, policy_pb2
+from souverix.v1 import attention_pb2, policy_pb2, tpm_pb2
 from tests.components import running_app
 from tests.federation_fixture import ROOT
 from tests.unit.controller.features.supply.sboms.running import HOST
@@ -34,7 +34,7 @@ MAX_VISITED = 20
 
 
 class Visits:
-    """Records the nodes that one replica reads from its store, or enumerates by name."""
+    """Records the nodes and enrollments that one replica reads from its store, or enumerates by name."""
 
     def __init__(self, patch: pytest.MonkeyPatch, controller: Controller) -> None:
         self.controller = controller
@@ -51,7 +51,7 @@ class Visits:
         owners = {id(replica.store), id(replica.state), id(replica.nodes.columns)}
         subjects = {subject for owner, subject in self._visits if id(owner) in owners}
         self._visits.clear()
-        return sum(subject.startswith("nodes/") for subject in subjects)
+        return sum(subject.startswith(("nodes/", "enrollments/")) for subject in subjects)
 
     def _record_argument(self, method: Callable[..., Any]) -> Callable[..., Any]:
         def record(store: Store, domain: str, subjects: Iterable[str]) -> Any:
@@ -87,6 +87,16 @@ def write_node(proposal: Proposal, domain: str, number: int) -> None:
             "blobs": [{"name": "sbom", "digest": sha256_digest(HOST), "size_bytes": len(HOST)}],
         },
     }
+    enrollment = aspects.ENROLLMENT.message(
+        stage=f"ENROLLMENT_STAGE_{'ISSUED' if number else 'PENDING'}",
+        request_time=now,
+        expire_time={"seconds": now["seconds"] + 3600},
+    )
+    if number == 1:
+        enrollment.tpm.case = tpm_pb2.TPM_CASE_CLEARED
+    proposal.write(
+        domain, f"enrollments/n{number}", aspects.ENROLLMENT, enrollment, principal="user:a"
+    )
     for aspect, fields in records.items():
         proposal.write(
             domain, f"nodes/n{number}", aspect, aspect.message(**fields), principal="user:a"
@@ -135,6 +145,9 @@ async def test_root_visits_few_nodes(
     assert (
         await count_nodes(root, attention_pb2.ATTENTION_KIND_SUPPLY_CHAIN_VIOLATION) == NODE_COUNT
     )
+    assert await count_nodes(root, attention_pb2.ATTENTION_KIND_ENROLLMENT_PENDING) == 1
+    assert await count_nodes(root, attention_pb2.ATTENTION_KIND_TPM_CLEARED) == 1
+    assert not any(root.state.table.get_if_hot("zone", f"nodes/n{n}") for n in range(NODE_COUNT))
 
     session = root.links.children[zone.name]
     session.abort(ConnectionResetError())

@@ -7,6 +7,7 @@ from controller.features.attention.state_check import CheckContext, subject_chec
 from controller.fleet.attention.rules import Severity
 from controller.fleet.enrollment.enrollments import Record
 from controller.fleet.enrollment.stages import EnrollmentStage, evaluate_stage
+from controller.fleet.node_flags import MAY_NEED_REVIEW
 from federation.events.aspects import ENROLLMENT
 from souverix.v1 import attention_pb2, tpm_pb2
 
@@ -49,7 +50,7 @@ _NEW_KEY_EXPLANATIONS = {
 }
 
 
-@subject_check("enrollments")
+@subject_check("enrollments", flags=MAY_NEED_REVIEW)
 def check_enrollment(context: CheckContext, domain: str, subject: str) -> CheckResult:
     """Checks whether an enrollment is awaiting approval. The item ends when the enrollment expires."""
     record = ENROLLMENT.read(context.state_view, domain, subject)

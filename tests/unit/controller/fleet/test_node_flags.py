@@ -5,7 +5,14 @@ from collections.abc import Sequence
 import pytest
 
 from controller.fleet.commands.targets import resolve_targets
-from controller.fleet.node_flags import HAS_BLOBS, IS_HOME, may_have_flags
+from controller.fleet.node_flags import (
+    HAS_BLOBS,
+    HAS_LEFT,
+    IS_HOME,
+    compute_flags,
+    list_flagged,
+    may_have_flags,
+)
 from controller.fleet.twin.domain import nodes_in
 from federation.events.aspects import EXISTENCE, PLACEMENT
 from federation.state.state import FederationState
@@ -75,3 +82,19 @@ def test_hot_node_is_a_candidate_for_every_flag(shelf: Shelf) -> None:
     assert not may_have_flags(shelf.state, ROOT, "nodes/n0", HAS_BLOBS)
     assert may_have_flags(shelf.state, ROOT, "nodes/n0", IS_HOME | HAS_BLOBS)
     assert may_have_flags(shelf.state, ROOT, "nodes/never-met", HAS_BLOBS)
+
+
+def test_flagged_nodes_are_listed_without_reads(shelf: Shelf) -> None:
+    assert list_flagged(shelf.state, ROOT, IS_HOME) == [f"nodes/n{n}" for n in range(0, 10, 2)]
+    assert shelf.reads == 0
+
+
+def test_moved_node_is_flagged_only_in_its_former_domain() -> None:
+    root, move = (
+        root_controller(),
+        facts_pb2.Placement(domain="new", moved_from_domain=ROOT, epoch=2),
+    )
+    root.submit(lambda p: p.write(ROOT, "nodes/n", PLACEMENT, move, principal="a"))
+    aspects = root.state.table.peek(ROOT, "nodes/n")
+    assert compute_flags(ROOT, aspects) & HAS_LEFT
+    assert not compute_flags("new", aspects) & HAS_LEFT
