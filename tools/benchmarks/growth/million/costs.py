@@ -52,7 +52,7 @@ def measure(
     rollout_nodes: int = 10_000,
     load_s: float = 20.0,
     steady_s: float = 60.0,
-    rest_s: float = 300.0,
+    rest_s: float = 900.0,
     cutoff_s: float = math.inf,
 ) -> Figures:
     """Measures the selected figures. Raises `ValueError` for an unknown figure.
@@ -145,7 +145,7 @@ def _measure_reports(
     fleet.wait_until_synced()
     yield "report_pending_nodes", next(fleet.poll()).read_model.pending_node_count
     fleet.wait_until_current()
-    fleet.rest(min(RESTING_S, rest_s))
+    time.sleep(min(RESTING_S, rest_s))
     yield "report_us", meter.read_s() / reports * 1e6
     fleet.rest(rest_s)
     yield "report_with_background_us", meter.read_s() / reports * 1e6

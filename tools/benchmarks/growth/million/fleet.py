@@ -125,7 +125,7 @@ class Fleet(ZoneGroup[Z]):
         deadline_s = time.monotonic() + INDEX_TIMEOUT_S
         while time.monotonic() < deadline_s:
             if process.process.poll() is not None:
-                raise RuntimeError(f"{process.name} exited; {self.deployment.last_lines(ROOT)}")
+                raise RuntimeError(f"{process.name} exited")
             with suppress(grpc.RpcError), self.deployment.stub(ROOT, replica) as stub:
                 while time.monotonic() < deadline_s:
                     page = stub.ListNodes(request, timeout=CALL_TIMEOUT_S)
@@ -202,4 +202,8 @@ def start_fleet(zone_type: type[Z], zones: int) -> Iterator[Fleet[Z]]:
         say(
             f"connected {zones} zones to process {fleet.root.pid}; logs are in {deployment.directory}"
         )
-        yield fleet
+        try:
+            yield fleet
+        except Exception as error:
+            error.add_note(deployment.last_lines(ROOT))  # The logs are about to be deleted.
+            raise
