@@ -5,7 +5,7 @@ hundred. A steady flow of routine events is therefore sent once per tick. The fi
 sent immediately. So is any other event, together with the routine events that precede it.
 
 Node reports are routine in both directions. Upstream, so are the records of a subtree's own activity: audit entries,
-node link changes, and the commands issued within the subtree, with their results.
+node link changes, rollout steps and progress, and the commands issued within the subtree, with their results.
 """
 
 from __future__ import annotations
@@ -21,10 +21,13 @@ from federation.events.aspects import (
     LINK_STATE,
     LOCAL_EVENT,
     LOCAL_REPORT,
+    NODE_ASSIGNMENT,
+    ROLLOUT_RUN,
 )
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
+from souverix.internal.v1.facts_pb2 import RolloutRun
 
 #: Aspects that nodes report automatically. No client waits for these events to be acknowledged.
 REPORTS: Final = (ACTUAL_STATE, LOCAL_REPORT, INVENTORY, LOCAL_EVENT)
@@ -48,7 +51,11 @@ def is_routine_upstream(
 ) -> bool:
     """Returns whether the controller of `own_domain` may delay sending a commit to its parent until the next tick."""
     command_keys = applied_commit.select_keys(COMMAND, DELIVERY)
-    routine_count = len(command_keys) + len(applied_commit.select_keys(*REPORTS, LINK_STATE))
+    routine_count = (
+        len(command_keys)
+        + len(applied_commit.select_keys(*REPORTS, LINK_STATE, NODE_ASSIGNMENT))
+        + sum(_is_on_track(key.read(state)) for key in applied_commit.select_keys(ROLLOUT_RUN))
+    )
     if applied_commit.authority_changed or routine_count < len(applied_commit.keys):
         return False
     # Events that are stored but not applied have no keys, and may be urgent.
@@ -61,6 +68,18 @@ def is_routine_upstream(
         Key(key.domain, "/".join(key.subject.split("/")[:2]), COMMAND) for key in command_keys
     }
     return all(_was_issued_within(state, command, own_domain) for command in commands)
+
+
+def _is_on_track(record: RolloutRun | None) -> bool:
+    """Returns whether a rollout is updating nodes within its budget, and none of them has failed.
+
+    Otherwise, the parent may have to stop other domains, grant the first slots, or open the next wave.
+    """
+    if record is None or record.uncovered:
+        return False
+    return any(wave.updating or wave.soaking for wave in record.waves) and not any(
+        wave.failed or wave.stuck or wave.silent for wave in record.waves
+    )
 
 
 def _was_issued_within(state: FederationState, command: Key, domain: str) -> bool:

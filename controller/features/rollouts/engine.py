@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from controller.features.rollouts.accounts import has_slots
+from controller.features.rollouts.coalescing import find_write_time_ms
 from controller.features.rollouts.counts import Counts, sum_by_wave
 from controller.features.rollouts.nodes import (
     LocalNodeSummary,
@@ -316,15 +317,16 @@ class Engine:
             )
         if propagates_child_stop or update.stop:
             return RolloutDecision(rollout, update, unconfirmed=is_acting_master)
+        write_time_ms = find_write_time_ms(state, run, update.record, now_ms)
+        is_record_due = update.record != previous_record and write_time_ms is None
         deadlines_ms = (
+            write_time_ms,
             nodes.deadline_ms(selection),
             rollout.job.expire_ms if rollout.job else None,
         )
         return RolloutDecision(
             rollout,
-            update
-            if update.record != previous_record or self._needs_mark(rollout, update)
-            else None,
+            update if is_record_due or self._needs_mark(rollout, update) else None,
             steps_to_start,
             min(filter(None, deadlines_ms), default=None),
             is_acting_master,

@@ -8,17 +8,21 @@ from typing import Any, TypeVar
 
 import pytest
 
+from controller.features.rollouts.counts import FAILED
+from controller.fleet.rollouts.runs import DomainRun
 from controller.sync.scheduler import TICK_S
-from federation.events.aspects import COMMAND, DELIVERY, REVOCATION
+from federation.events.aspects import COMMAND, DELIVERY, NODE_ASSIGNMENT, REVOCATION
 from federation.events.identifiers import Key
 from federation.sync.pacing import BURST
-from souverix.internal.v1 import sync_pb2
+from souverix.internal.v1 import assignment_pb2, facts_pb2, sync_pb2
 from souverix.v1 import command_pb2, revocation_pb2
 from tests.unit.controller.harness import Controller, as_caller
 from tests.unit.controller.linked_federation import PlayedChild, Tree
 from tools.lab.waiting import until
 
 T = TypeVar("T")
+
+RUN = DomainRun("zone", "global", "policies/app").key_in("zone")
 
 
 async def issue(controller: Controller, node: str = "zone", **fields: Any) -> Key:
@@ -92,6 +96,27 @@ async def test_revocation_is_not_delayed(busy: Tree, source: str, target: str) -
     reply = await immediately(busy, busy[source].api.revoke_certificate(request, as_caller()))
     key = Key(source, reply.revocation.name.removeprefix(f"domains/{source}/"), REVOCATION)
     assert busy[target].body(*key)
+
+
+async def test_rollout_steps_and_progress_are_batched(busy: Tree) -> None:
+    step = Key("zone", "nodes/zone", NODE_ASSIGNMENT)
+    await immediately(busy, busy["zone"].write(step, assignment_pb2.NodeAssignment(generation=1)))
+    await immediately(busy, busy["zone"].write(RUN, facts_pb2.RolloutRun(waves=[{"updating": 1}])))
+    assert not any(busy["region"].body(*key) for key in (step, RUN))
+
+    await busy["zone"].clock.advance(seconds=2 * TICK_S)
+    assert all(busy["global"].body(*key) for key in (step, RUN))
+
+
+async def test_rollout_record_that_needs_a_decision_is_not_delayed(busy: Tree) -> None:
+    for record in (
+        facts_pb2.RolloutRun(waves=[{"ready": 1}], needed=1),
+        facts_pb2.RolloutRun(waves=[{"succeeded": 1}]),
+        facts_pb2.RolloutRun(waves=[{"updating": 1}], uncovered=1),
+        *(facts_pb2.RolloutRun(waves=[{state: 1}, {"updating": 1}]) for state in FAILED),
+    ):
+        await immediately(busy, busy["zone"].write(RUN, record))
+        assert busy["global"].body(*RUN) == record
 
 
 async def test_commands_from_upstream_and_their_results_are_not_delayed(busy: Tree) -> None:

@@ -1,0 +1,103 @@
+"""Counts the work that a rollout in child zones causes at the root."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import AsyncIterator
+from datetime import timedelta
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from controller.app import FEATURES
+from controller.features.rollouts import coalescing
+from controller.features.rollouts.counts import count_nodes
+from controller.fleet.state_view import committed_state
+from controller.readmodel.summarizer import Summarizer
+from federation.events import aspects
+from souverix.internal.v1 import event_pb2
+from souverix.v1 import node_pb2
+from tests.federation_fixture import ROOT
+from tests.unit.controller.features.rollouts.rollout_steps import COMPLETED, NAME, rollout, start
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.linked_federation import Tree, tree_in
+from tools.benchmarks.growth.million import rollout_zone
+
+ZONES = ("a", "b")
+NODES = 96
+
+
+@pytest.fixture
+async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
+    async with tree_in(tmp_path) as tree:
+        tree.add(ROOT)
+        for zone in ZONES:
+            tree.add(zone, ROOT).features = (*FEATURES, rollout_zone.install)
+        await tree.start()
+        await tree[ROOT].clock.advance(seconds=5)
+        for zone in ZONES:
+            items = [{"node_id": f"{zone}-{n}", "spec": {}} for n in range(NODES // len(ZONES))]
+            await tree[zone].stub.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=items))
+        await tree[ROOT].clock.advance(seconds=5)
+        yield tree
+
+
+async def start_rollout(root: Controller, *, max_unavailable: int, soak_s: float) -> None:
+    spec = node_pb2.ComponentSpec()
+    spec.configuration.update({"limit": 400})
+    await start(
+        root,
+        target={rollout_zone.COMPONENT: spec},
+        max_unavailable=max_unavailable,
+        soak_time=timedelta(seconds=soak_s),
+    )
+
+
+async def test_events_commits_and_reads_per_node(tree: Tree) -> None:
+    root = tree[ROOT]
+    first_offset = root.state.next_offset
+    with mock.patch.object(
+        Summarizer, "summarize", autospec=True, side_effect=Summarizer.summarize
+    ) as summarize:
+        await start_rollout(root, max_unavailable=16, soak_s=1)
+        await root.clock.advance(seconds=40)
+
+    status = await rollout(root)
+    assert (status.state, count_nodes(status.waves, "succeeded")) == (COMPLETED, NODES)
+    commits = await root.replica.read_commits(first_offset, 2**24)
+    assert commits[-1].offset + 1 == root.state.next_offset
+    events = Counter(
+        event_pb2.Event.FromString(event).WhichOneof("body")
+        for commit in commits
+        for run in commit.runs
+        for event in run.events
+    )
+    reads = sum(committed_state(call.args[1]) is root.state for call in summarize.call_args_list)
+    assert events.pop(aspects.NODE_ASSIGNMENT) == 3 * NODES
+    assert events.pop(aspects.ACTUAL_STATE) == events.pop(aspects.LOCAL_EVENT) == NODES
+    assert events.total() <= 1.5 * NODES
+    assert len(commits) <= 1.0 * NODES
+    # One read for the step's start and one for the report, and a few for the policy's edit and promotion.
+    assert NODES <= reads <= 2.25 * NODES
+
+
+async def test_coalesced_progress_is_recorded_without_a_further_change(
+    tree: Tree, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(coalescing, "INTERVAL_PER_CHILD_MS", 20_000)
+    monkeypatch.setattr(coalescing, "MAX_INTERVAL_MS", 20_000)
+    root, shares = (
+        tree[ROOT],
+        [NAME.replace(f"{ROOT}/policies/", f"{zone}/policies/{ROOT}.") for zone in ZONES],
+    )
+
+    async def count_soaking(*names: str) -> int:
+        return sum([count_nodes((await rollout(root, name)).waves, "soaking") for name in names])
+
+    await start_rollout(root, max_unavailable=8, soak_s=600)
+    await root.clock.advance(seconds=10)
+    assert await count_soaking(NAME) < await count_soaking(*shares) == 8
+
+    await root.clock.advance(seconds=20)
+    assert await count_soaking(NAME) == 8
