@@ -399,9 +399,9 @@ class NodeColumns:
         columns = self._columns
         if not columns["present"][row]:
             return None
-        fields: dict[str, Any] = {name: columns[name][row].item() for name in NUMERIC_COLUMNS}
+        fields: dict[str, Any] = {name: columns[name].item(row) for name in NUMERIC_COLUMNS}
         for name, interner in self.values.items():
-            fields[name] = interner.values[columns[name][row]]
+            fields[name] = interner.values[columns[name].item(row)]
         return NodeSummary(**fields)
 
     def mark_stale(self, rows: npt.NDArray[np.bool_], staleness: int = READ) -> None:

@@ -90,9 +90,12 @@ BACKLOG_SLICE = 16
 OBSERVED_PER_READ = 16
 
 #: After a pass over at least `BURST_REPORTS` reports, new reports accumulate for `BURST_PAUSE_S`. During a burst, most
-#: reports are superseded within that time.
+#: reports are superseded within that time, and a rollout step usually shares one full read with the node's next report.
 BURST_REPORTS = 200
 BURST_PAUSE_S = 2.0
+
+#: Slice size during a burst. Each slice has a fixed cost, because it reads the policies and notifies the listeners.
+BURST_SLICE = 8
 
 #: Maximum number of rows per comparison slice, and the number of groups of equivalent rows that makes a slice shrink.
 MAX_COMPARE_BATCH = 4096
@@ -191,7 +194,7 @@ class LiveColumns:
                     self._wake_event.wait(), BURST_PAUSE_S if self._is_in_burst else TICK_S
                 )
             self._wake_event.clear()
-            self._is_in_burst = len(self._partial_updates) >= BURST_REPORTS
+            self._is_in_burst = self._has_burst()
             self.columns.mark_expired(self._now_ms())
             await self._refresh_pending(time_slicer)
             self.has_caught_up = True
@@ -203,7 +206,7 @@ class LiveColumns:
         backlog, it gets more time until it is done.
         """
         slicer: TimeSlicer | BacklogSlicer = time_slicer
-        limit = BACKGROUND_SLICE
+        limit = BURST_SLICE if self._is_in_burst else BACKGROUND_SLICE
         while True:
             if slicer is time_slicer and self._has_backlog():
                 slicer, limit = BacklogSlicer(), BACKLOG_SLICE
@@ -213,6 +216,12 @@ class LiveColumns:
             # During the initial load, unread nodes are missing from query results, so run at full speed.
             spent_s = time.monotonic() - start_s
             await (slicer.pause(spent_s) if self.has_caught_up else asyncio.sleep(0))
+
+    def _has_burst(self) -> bool:
+        """Returns whether the pending updates cost as much as `BURST_REPORTS` reports. A step counts as a full read."""
+        changes = islice(self._partial_updates.values(), BURST_REPORTS)
+        costs = (OBSERVED_PER_READ if NodeChange.PROGRESS in change else 1 for change in changes)
+        return sum(costs) >= BURST_REPORTS
 
     def _has_backlog(self) -> bool:
         return self.freshness().pending >= BACKLOG_NODES

@@ -120,6 +120,9 @@ def _build_sanitizers(descriptor: Descriptor) -> tuple[_Sanitizer, ...]:
 def build_field_sanitizer(field: FieldDescriptor) -> _Sanitizer | None:
     """Returns a function that removes invalid values from `field`, or None if the field cannot have any."""
     name, message_type, is_valid = field.name, field.message_type, _build_field_validator(field)
+    if is_valid is not None and field.has_presence:
+        # Most timestamps are unset, and reading an unset message is slow.
+        return lambda message: message.HasField(name) and _sanitize_field(name, is_valid, message)
     if is_valid is not None:
         return functools.partial(
             _sanitize_list if field.is_repeated else _sanitize_field, name, is_valid

@@ -60,8 +60,8 @@ async def test_events_commits_and_reads_per_node(tree: Tree) -> None:
     with mock.patch.object(
         Summarizer, "summarize", autospec=True, side_effect=Summarizer.summarize
     ) as summarize:
-        await start_rollout(root, max_unavailable=16, soak_s=1)
-        await root.clock.advance(seconds=40)
+        await start_rollout(root, max_unavailable=NODES // 2, soak_s=1)
+        await root.clock.advance(seconds=25)
 
     status = await rollout(root)
     assert (status.state, count_nodes(status.waves, "succeeded")) == (COMPLETED, NODES)
@@ -76,10 +76,10 @@ async def test_events_commits_and_reads_per_node(tree: Tree) -> None:
     reads = sum(committed_state(call.args[1]) is root.state for call in summarize.call_args_list)
     assert events.pop(aspects.NODE_ASSIGNMENT) == 3 * NODES
     assert events.pop(aspects.ACTUAL_STATE) == events.pop(aspects.LOCAL_EVENT) == NODES
-    assert events.total() <= 1.5 * NODES
-    assert len(commits) <= 1.0 * NODES
-    # One read for the step's start and one for the report, and a few for the policy's edit and promotion.
-    assert NODES <= reads <= 2.25 * NODES
+    assert events.total() <= 0.7 * NODES
+    assert len(commits) <= 0.6 * NODES
+    # A step's start and the node's report each need a full read, but most nodes share one between them.
+    assert NODES <= reads <= 1.75 * NODES
 
 
 async def test_coalesced_progress_is_recorded_without_a_further_change(
