@@ -57,7 +57,7 @@ class StreamIndex:
         kinds: Mapping[str, int],
         hlc_timestamp: int,
     ) -> None:
-        """Appends a run from the commit at `offset`. `hlc_timestamp` is the HLC timestamp of the run's last event."""
+        """Appends a run from the commit at `offset`. `hlc_timestamp` is the highest HLC timestamp in the run."""
         previous = self._tail
         length = len(previous[_SEQUENCE])
         if length == RUNS_PER_PAGE:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import NamedTuple
@@ -64,8 +64,8 @@ class StreamState:
     keys: list[tuple[int, str]] = field(default_factory=list)
     #: Ranges of events that an operator discarded, as (first, last) in order.
     skipped: list[tuple[int, int]] = field(default_factory=list)
-    #: The HLC timestamp of the last event that was applied from a partially applied run, or 0. The index has only the
-    #: timestamp of each run's last event.
+    #: The highest HLC timestamp that was applied from a partially applied run, or 0. The index has only one timestamp
+    #: per run.
     partial_run_timestamp: int = 0
     #: True if a collapsed run follows other events. The writer can give such a run any hash, so `chain_hash` then
     #: proves nothing about the earlier events to a controller that distrusts the writer.
@@ -150,3 +150,11 @@ def _decode_event(
         return decoder.decode(stream, sequence, event)
     except InvalidWrite:
         return None
+
+
+def find_latest_timestamp(writes: Iterable[Write | None]) -> int:
+    """Returns the highest HLC timestamp among a run's decoded events, or 0.
+
+    The last event need not have it, because a copy, such as a report with held gauges, keeps its original timestamp.
+    """
+    return max((write.stamp for write in writes if write is not None), default=0)

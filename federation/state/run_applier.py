@@ -19,7 +19,7 @@ from federation.rules.acceptance import (
 )
 from federation.rules.authority import AuthorityTable
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, KeyRing
-from federation.rules.streams import ReceivedRun, StreamState
+from federation.rules.streams import ReceivedRun, StreamState, find_latest_timestamp
 from federation.rules.validity import FINAL_REASONS, ValidityChecker
 from federation.state.applied import AppliedCommit
 from federation.state.citations import CitationChecker
@@ -94,8 +94,10 @@ class RunApplier:
             self.blocked.discard(stream)
             return
         applied_count = state.applied + 1 - waiting[0].first_sequence
-        if applied_count > 0 and (last_write := waiting[0].writes[applied_count - 1]):
-            state.partial_run_timestamp = last_write.stamp
+        if applied_count > 0 and (
+            latest := find_latest_timestamp(waiting[0].writes[:applied_count])
+        ):
+            state.partial_run_timestamp = latest
         self.blocked.add(stream)
         if reason not in PENDING_REASONS:
             state.quarantine_reason = reason

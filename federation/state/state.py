@@ -64,7 +64,7 @@ from federation.rules.restrictions import (
     StreamLimit,
     decision_stream,
 )
-from federation.rules.streams import ReceivedRun, StreamState, decode_run
+from federation.rules.streams import ReceivedRun, StreamState, decode_run, find_latest_timestamp
 from federation.rules.truncation import ReappendQueue, parse_truncations
 from federation.rules.validity import FINAL_REASONS, ValidityChecker
 from federation.state.applied import TRANSITION_ASPECTS, AppliedCommit, RecentAudits, as_audit_item
@@ -430,7 +430,10 @@ class FederationState:
         stream_state.received = run.seal.sequence
         stream_state.chain_hash = run.seal.chain_hash
         last_write = received_run.writes[-1]
-        hlc_timestamp = last_write.stamp if last_write is not None else run.removed_stamp
+        hlc_timestamp = max(
+            find_latest_timestamp(received_run.writes),
+            run.removed_stamp if last_write is None else 0,
+        )
         if last_write is None and run.first_sequence > 1 and is_collapsed(run):
             stream_state.has_chain_gap = True
         stream_state.index.add(
