@@ -153,6 +153,28 @@ def test_any_history_matches_a_replay(tmp_path_factory: pytest.TempPathFactory, 
         asyncio.run(run_history(tmp_path_factory.mktemp("reports") / "store.sqlite", Random(seed)))
 
 
+async def test_reports_that_arrive_during_a_write_are_kept(
+    path: Path, log: Log, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("controller.readmodel.store.store.WRITE_INTERVAL_S", None)
+    key = Key(ROOT, "nodes/a", ACTUAL_STATE)
+    log.write(key.subject, ACTUAL_STATE, build_report(1))
+    await stored(path, log)
+    log.write(key.subject, ACTUAL_STATE, build_report(2))
+    replica = SteppedStore(path, log)
+    await replica.open()
+
+    replica.start_write()
+    log.controller.submit(lambda p: [p.write(*key, build_report(n), principal="a") for n in (3, 4)])
+    log.hash_new()
+    replica.follow()
+    await replica.finish_write()
+
+    assert replica.cold() == 1
+    replica.check()
+    await replica.store.close()
+
+
 async def test_damaged_report_is_detected_before_it_is_replaced(path: Path, log: Log) -> None:
     log.write("nodes/a", ACTUAL_STATE, build_report(1))
     await stored(path, log)
