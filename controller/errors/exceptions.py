@@ -60,6 +60,18 @@ class ContentNotCopied(ServiceError):
         )
 
 
+class NodeIndexBehind(ServiceError):
+    """A write cannot be checked yet, because reading the nodes that are not indexed would stall the replica."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            grpc.StatusCode.UNAVAILABLE,
+            "NODE_INDEX_BEHIND",
+            "cannot check the request yet because this replica is still indexing nodes; retry shortly",
+            retry_after_ms=1000,
+        )
+
+
 class NoRoute(ServiceError):
     """There is no route to the controller that must perform the write. The write was neither delivered nor applied."""
 

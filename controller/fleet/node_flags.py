@@ -41,6 +41,9 @@ HAS_LEFT = 32
 #: The enrollment is pending, or gave a known TPM new keys.
 MAY_NEED_REVIEW = 64
 
+#: The node has been deleted, and its last inventory refers to blobs.
+HAD_BLOBS = 128
+
 
 def compute_flags(domain: str, aspects: Aspects) -> int:
     """Computes a subject's flags. The subject must have no concurrent values."""
@@ -73,8 +76,8 @@ def compute_flags(domain: str, aspects: Aspects) -> int:
         report_writes[0].unchecked_body() if report_writes else node_pb2.ActualState(),
     ):
         flags |= MAY_TRANSITION
-    if inventory and not is_deleted and inventory[0].body_as(INVENTORY).blobs:
-        flags |= HAS_BLOBS
+    if inventory and inventory[0].body_as(INVENTORY).blobs:
+        flags |= HAD_BLOBS if is_deleted else HAS_BLOBS
     if LINK_STATE in aspects:
         flags |= HAS_LINK
     return flags

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from controller.fleet.node_flags import HAS_BLOBS, list_flagged
+from controller.fleet.node_flags import HAD_BLOBS, HAS_BLOBS, list_flagged
 from controller.readmodel.columns import READ, NodeColumns
 from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.node_summary import hash_blob_references
@@ -77,6 +77,13 @@ def iter_blob_groups(
             inventories = read_shared_inventories(state, columns, domain, rows[indexes], blobs_hash)
             yield BlobGroup(inventories, _iter_subjects(columns, rows[indexes]))
     for subject in sorted(ungrouped):
+        yield BlobGroup(read_inventories(state, domain, subject), iter([subject]))
+
+
+def iter_deleted_nodes(state: FederationState, domain: str) -> Iterator[BlobGroup]:
+    """Yields a group for each deleted node that `iter_blob_groups` omits. The caller may wait between groups."""
+    flagged = list_flagged(state, domain, HAD_BLOBS)
+    for subject in [name for name in flagged if state.table.mark(domain, name) is not None]:
         yield BlobGroup(read_inventories(state, domain, subject), iter([subject]))
 
 

@@ -490,6 +490,51 @@ class LiveColumns:
         stale = self.columns.find_stale_rows(READ, len(self.columns))
         return [*self._dirty_subjects, *self._partial_updates, *self.columns.subjects(stale)]
 
+    def is_outdated(self, subject: str) -> bool:
+        """Returns whether a node is one of `outdated_subjects`, or has no row."""
+        self._mark_dirty_domains()
+        row = self.columns.ids.find_row(subject.partition("/")[2])
+        return (
+            row is None or self.is_dirty(subject) or self.columns.column("stale").item(row) == READ
+        )
+
+    def find_outdated_rows(self) -> npt.NDArray[np.bool_]:
+        """Returns a mask of the rows for which `is_outdated` is true."""
+        self._mark_dirty_domains()
+        mask: npt.NDArray[np.bool_] = self.columns.column("stale") == READ
+        subjects = chain(self._dirty_subjects, self._partial_updates)
+        mask[self.columns.ids.find_rows([subject.partition("/")[2] for subject in subjects])] = True
+        return mask
+
+    def iter_unindexed(self, domains: set[str], *, include_observed: bool) -> Iterator[str]:
+        """Yields the nodes whose own records may differ from their rows, possibly more than once.
+
+        A stale row still shows its node's own records, such as tags and versions, unless a change of authority has
+        selected another of several concurrent values or placements.
+
+        Args:
+            domains: Only nodes that have been written in one of these domains are yielded.
+            include_observed: Whether a new report, link state or assignment counts as a difference.
+        """
+        table, columns = self._state.table, self.columns
+        if self.list_unread() is None:
+            for domain in domains:
+                yield from self._state.iter_subjects(domain, "nodes")
+            return
+        self._mark_dirty_domains()
+        candidates: list[Iterable[str]] = [self._dirty_subjects, self._unreadable_subjects]
+        if include_observed:
+            candidates.append(self._partial_updates)
+        if len(columns.find_stale_rows(READ, 1)):
+            ambiguous = chain(table.shared_nodes, *map(table.iter_concurrent_nodes, domains))
+            rows = columns.ids.find_rows(
+                [subject.partition("/")[2] for subject in ambiguous]
+            ).astype(np.int64)
+            candidates.append(columns.subjects(rows[columns.column("stale", rows) == READ]))
+        for subject in chain.from_iterable(candidates):
+            if not domains.isdisjoint(table.find_domains(subject)):
+                yield subject
+
     def list_unread(self) -> Collection[str] | None:
         """Returns the nodes that a commit has modified since their last full read, or None during the initial load."""
         return self._dirty_subjects if self._started and self._unread_subjects is None else None

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
+from contextlib import aclosing
+from functools import partial
 
 from controller.auth.authorizer import DomainVisibility
 from controller.auth.caller import Caller
 from controller.errors.exceptions import ContentNotCopied
-from controller.readmodel.blob_groups import iter_blob_groups
+from controller.readmodel.blob_groups import BlobGroup, iter_blob_groups, iter_deleted_nodes
 from controller.replica.blobs import DIGEST_PATTERN, BlobStore, ChunkMissing, chunk_digests
 from controller.replica.content_feed import incomplete_reason
 from controller.replica.owners import ContentClaim
@@ -77,12 +79,13 @@ class BlobDownloads(ServicePart):
         The reference comes from a node inventory. A blob that no inventory references can only be a single chunk.
         """
         referring_domain = ""
-        for domain, reference in await _find_references(self._replica, digest, can_read):
-            if not await self._blobs.missing_for_owners(
-                ContentClaim(domain, chunk) for chunk in chunk_digests(reference)
-            ):
-                return domain, reference, True
-            referring_domain = domain
+        async with aclosing(_iter_references(self._replica, digest, can_read)) as references:
+            async for domain, reference in references:
+                if not await self._blobs.missing_for_owners(
+                    ContentClaim(domain, chunk) for chunk in chunk_digests(reference)
+                ):
+                    return domain, reference, True
+                referring_domain = domain
         reporters = await self._blobs.owners.reported.find_owning_domains(digest)
         uploaders = await self._blobs.owners.uploaded.find_owning_domains(digest)
         # Content that no domain has reported belongs to the controller's own domain.
@@ -119,19 +122,26 @@ def check_digest(digest: str, field: str) -> None:
         )
 
 
-async def _find_references(
+async def _iter_references(
     replica: Replica, digest: str, can_read: DomainVisibility
-) -> list[tuple[str, observation_pb2.BlobRef]]:
-    """Returns the inventory references that list a blob's chunks, at most one per visible domain."""
+) -> AsyncGenerator[tuple[str, observation_pb2.BlobRef]]:
+    """Yields each visible domain's distinct inventory references to a blob. Those of deleted nodes come last."""
     state, digest_bytes = replica.state, digest.encode()
-    references: dict[str, observation_pb2.BlobRef] = {}
-    for domain in filter(can_read, state.table.domains_of_kind.get("nodes", ())):
-        async for group in iter_in_slices(iter_blob_groups(state, replica.nodes, domain)):
-            for write in group.inventories:
+    searches: list[Callable[[str], Iterator[BlobGroup]]] = [
+        partial(iter_blob_groups, state, replica.nodes),
+        partial(iter_deleted_nodes, state),
+    ]
+    for search in searches:
+        for domain in filter(can_read, state.table.domains_of_kind.get("nodes", ())):
+            references = {
+                tuple(chunk_digests(blob)): blob
+                async for group in iter_in_slices(search(domain))
+                for write in group.inventories
                 # The digest appears literally in the event, so only events that contain it need decoding.
-                if domain not in references and digest_bytes in write.raw:
-                    references.update(
-                        (domain, blob) for blob in write.body().blobs if blob.digest == digest
-                    )
-        await asyncio.sleep(0)
-    return list(references.items())
+                if digest_bytes in write.raw
+                for blob in write.body().blobs
+                if blob.digest == digest
+            }
+            for reference in references.values():
+                yield domain, reference
+            await asyncio.sleep(0)

@@ -122,6 +122,16 @@ class SubjectTable:
             if type(entry) is not int or entry & mask
         ]
 
+    def iter_concurrent_nodes(self, domain: str) -> Iterator[str]:
+        """Yields a domain's nodes that have concurrent values. These are always hot."""
+        for subject, entry in self._by_domain.get(domain, {}).items():
+            if (
+                type(entry) is dict
+                and subject.startswith("nodes/")
+                and max(map(len, entry.values()), default=0) > 1
+            ):
+                yield subject
+
     def peek(self, domain: str, subject: str) -> Aspects:
         """Returns a subject's values (empty if unknown) without caching them in memory. Do not modify the result."""
         aspects = self.get_if_hot(domain, subject)

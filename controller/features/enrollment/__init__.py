@@ -56,6 +56,7 @@ def install(host: Host) -> None:
             host.on_stop(listener.stop)
     tokens = JoinTokenMethods(replica, issuer, enrollment_index.get, host.links.grants)
     user_renewal = UserRenewal(replica, authenticator, renewals)
-    host.serve(enrollment_pb2, tokens, EnrollmentMethods(replica, issuer), user_renewal)
+    enrollments = EnrollmentMethods(replica, issuer, enrollment_index.get)
+    host.serve(enrollment_pb2, tokens, enrollments, user_renewal)
     renewal = RenewalService(host.config.controller.domain, issuer, authenticator, renewals)
     host.serve(renewal_pb2, renewal, machines_only=True)

@@ -9,7 +9,7 @@ import contextlib
 import hashlib
 import os
 import shlex
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
 from google.protobuf.message import Message
@@ -44,13 +44,16 @@ from controller.replica.node_rules import (
 )
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
+from controller.rpc.paging import paginate_in_slices, parse_page
 from controller.rpc.resources import ResourceMethods
+from controller.rpc.scopes import DomainScope
 from controller.rpc.writes import generate_id
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.pending_grants import PendingGrants, admit_command, find_lost_children
 from federation.errors import AlreadyExists, InvalidField, NotFound, WrongState
 from federation.events.aspects import ENROLLMENT, JOIN_TOKEN
 from federation.events.identifiers import get_controller_id_for_domain
+from federation.state.scan import StateScan
 from souverix.agent.v1 import join_pb2
 from souverix.formatting import enum_field_name
 from souverix.join.token import Token
@@ -345,6 +348,37 @@ class EnrollmentMethods(_IssuerMethods[enrollment_pb2.Enrollment]):
     kind = ResourceKind(
         enrollment_pb2.Enrollment, enrollments.COLLECTION, ENROLLMENT, deletable=False
     )
+
+    def __init__(
+        self, replica: Replica, issuer: Issuer | None, get_index: Callable[[], EnrollmentIndex]
+    ) -> None:
+        super().__init__(replica, issuer)
+        self._get_index = get_index
+
+    async def list_enrollments(
+        self, request: enrollment_pb2.ListEnrollmentsRequest, caller: Caller
+    ) -> enrollment_pb2.ListEnrollmentsResponse:
+        """Returns a page of enrollments, ordered by name. Evicted enrollments stay evicted."""
+
+        def show(name: str) -> enrollment_pb2.Enrollment | None:
+            _, domain, subject = name.split("/", 2)
+            enrollment = self.read(StateScan(self._state), domain, subject)
+            return enrollment if enrollment and self.matches(request, enrollment) else None
+
+        return await paginate_in_slices(request, self._iter_names(request), show)
+
+    def _iter_names(self, request: enrollment_pb2.ListEnrollmentsRequest) -> Iterator[str]:
+        """Yields the names that a page may contain, in order. Every node has one, so domains are sorted on demand."""
+        scope, after = DomainScope(self._replica, request), parse_page(request).after
+        is_pending_only = set(request.stages) == {enrollment_pb2.ENROLLMENT_STAGE_PENDING}
+        undecided = self._get_index().list_undecided() if is_pending_only else None
+        for prefix, domain in sorted((self.kind.name(each, ""), each) for each in scope.domains()):
+            if prefix < after[: len(prefix)] or scope.hides(domain):
+                continue
+            if undecided is None:
+                yield from self.kind.list_names(self._state, [domain])
+            else:
+                yield from sorted(prefix + subject for subject in undecided.get(domain, ()))
 
     async def approve_enrollment(
         self, request: enrollment_pb2.ApproveEnrollmentRequest, caller: Caller

@@ -6,7 +6,7 @@ See `writes`, `batches` and `lifecycle` for node writes, and `history` for a nod
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator, Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import cache
 from itertools import compress
@@ -220,10 +220,9 @@ class NodeReads(ServicePart):
         read_model_lag = await replica.nodes.catch_up()
         freshness = get_current_freshness(replica)
         snapshot = take_node_snapshot(replica, freshness, query.domains())
-        outdated_names = replica.nodes.outdated_subjects() if page.is_basic_view else None
-        outdated_nodes = None if outdated_names is None else set(outdated_names)
+        is_outdated = replica.nodes.is_outdated if page.is_basic_view else None
         reply = page.build_response(
-            replica.state, snapshot, freshness, self._node_cache.fill, outdated_nodes
+            replica.state, snapshot, freshness, self._node_cache.fill, is_outdated
         )
         fill_read_model_lag(reply.read_model, read_model_lag)
         return reply
@@ -449,11 +448,11 @@ class _NodePage:
         snapshot: Snapshot,
         freshness: Freshness,
         fill: NodeFiller,
-        outdated_nodes: Container[str] | None = None,
+        is_outdated: Callable[[str], bool] | None = None,
     ) -> node_pb2.ListNodesResponse:
         """Builds the response. `snapshot` must be derived from `state_view`.
 
-        `outdated_nodes` names the nodes whose read model rows are stale. If it is given, the BASIC view of all other
+        `is_outdated` selects the nodes whose read model rows are stale. If it is given, the BASIC view of all other
         nodes is built directly from the read model.
         """
         match_mask = self._query.match_rows(snapshot)
@@ -478,11 +477,7 @@ class _NodePage:
             # Skip nodes that were deleted after the row was read.
             if summary is None:
                 continue
-            if (
-                outdated_nodes is not None
-                and subject not in outdated_nodes
-                and not summary.conflicted
-            ):
+            if is_outdated is not None and not is_outdated(subject) and not summary.conflicted:
                 node = reply.nodes.add()
                 fill_basic_view(node, node_id, summary, freshness)
             elif (location := find_node(state_view, subject)) is not None:

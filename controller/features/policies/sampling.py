@@ -44,9 +44,8 @@ class NodeSampler:
     ) -> None:
         self._state, self._nodes, self._columns = state, nodes, nodes.columns
         self._domains = state.authority.list_subtree(domain)
-        self._is_outdated = np.zeros(len(self._columns), np.bool_)
-        outdated_ids = [subject.partition("/")[2] for subject in nodes.outdated_subjects() or ()]
-        self._is_outdated[self._columns.ids.find_rows([*outdated_ids, *changed_ids])] = True
+        self._is_outdated = nodes.find_outdated_rows()
+        self._is_outdated[self._columns.ids.find_rows(changed_ids)] = True
         #: The candidates.
         self.rows = np.flatnonzero(self._columns.in_domains(set(self._domains)))
 

@@ -195,7 +195,11 @@ def coverage_warnings(replica: Replica, owner: str, plan: RolloutPlan) -> Iterat
     yield from freshness.explain_unreachable(
         [domain for domain in tree.list_subtree(owner) if domain not in planned]
     )
-    if (outdated_subjects := replica.nodes.outdated_subjects()) is None or outdated_subjects:
+    if (
+        (unread := replica.nodes.list_unread()) is None
+        or unread
+        or replica.nodes.find_outdated_rows().any()
+    ):
         yield "this controller is still indexing some nodes"
     if not tree.is_within(owner, freshness.own_domain):
         yield f"this controller knows only the nodes in {freshness.own_domain} and its subdomains"

@@ -273,7 +273,9 @@ class PayloadMethods(ServicePart):
                     f"payload {request.digest} not found on this controller", digest=request.digest
                 )
         if not request.force and (
-            use := find_payload_use(self._state, self._own_domain, request.digest)
+            use := find_payload_use(
+                self._state, self._replica.nodes, self._own_domain, request.digest
+            )
         ):
             raise WrongState(
                 f"payload {request.digest} is in use: {use}; use --force to delete it anyway",

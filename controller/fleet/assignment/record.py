@@ -273,6 +273,7 @@ def serialize_outline(record: Assignment) -> bytes:
         outline.steps.add(
             source=step.source,
             revision=step.revision,
+            previous_revision=step.previous_revision,
             state=step.state,
             wave=0 if step.is_wave_by_id else step.wave,
             is_wave_by_id=step.is_wave_by_id,

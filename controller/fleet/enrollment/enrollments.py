@@ -405,6 +405,13 @@ class EnrollmentIndex:
         """Returns the number of machines awaiting approval in one of a domain's queues."""
         return _prune_and_count(self._pending_expiries.get((domain, queue), {}), now_ms)
 
+    def list_undecided(self) -> dict[str, list[str]]:
+        """Returns, by domain, the subjects of the enrollments that are pending or have expired while pending."""
+        subjects: dict[str, list[str]] = {}
+        for key in self._queues:
+            subjects.setdefault(key.domain, []).append(key.subject)
+        return subjects
+
     def _update_counts(self, key: Key) -> None:
         """Updates the index after a join token or an enrollment has changed."""
         winner = self._state.winner(key)

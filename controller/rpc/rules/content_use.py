@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import cache, partial
 from itertools import chain
+from typing import Any
 
 from controller.fleet.assignment.assigned import Assignments
 from controller.fleet.desired.effective import (
@@ -12,7 +14,12 @@ from controller.fleet.desired.effective import (
 from controller.fleet.revisions.history import histories_in
 from controller.fleet.supply.platforms import get_required_payloads, release_contents
 from controller.fleet.supply.release_index import ReleaseIndex, VersionClaim, matches_version
-from controller.fleet.twin.domain import get_live_subtree, nodes_in
+from controller.fleet.twin.domain import get_live_subtree
+from controller.readmodel.columns import CachedPredicate, Column, NodeColumns
+from controller.readmodel.drift_cache import UNCACHEABLE
+from controller.readmodel.live_columns import LiveColumns
+from controller.readmodel.node_samples import sample_nodes
+from controller.readmodel.row_groups import Rows, split_rows
 from federation.events.aspects import (
     ACTUAL_STATE,
     DESIRED_STATE,
@@ -24,20 +31,24 @@ from federation.state.scan import StateScan
 from federation.state.state import FederationState
 
 
-def find_release_use(state: FederationState, release: VersionClaim) -> str:
-    """Returns a description of a policy revision or node that uses `release`, or "" if the release is unused."""
+def find_release_use(state: FederationState, nodes: LiveColumns, release: VersionClaim) -> str:
+    """Returns a description of a policy revision or node that uses `release`, or "" if the release is unused.
+
+    Raises `NodeIndexBehind` if `nodes` is too far behind to tell.
+    """
     domains = get_live_subtree(state, release.domain)
-    uses = (
-        find(state, domains, release)
-        for find in (_uses_in_policies, _uses_in_nodes, _uses_in_assignments)
+    uses = chain(
+        _uses_in_policies(state, domains, release), _uses_in_nodes(state, nodes, domains, release)
     )
-    return next(chain.from_iterable(uses), "")
+    return next(uses, "")
 
 
-def find_payload_use(state: FederationState, own_domain: str, digest: str) -> str:
+def find_payload_use(
+    state: FederationState, nodes: LiveColumns, own_domain: str, digest: str
+) -> str:
     """Returns a description of a resource that uses the payload, or "" if the payload is unused.
 
-    Searches `own_domain`, its ancestors and its descendants.
+    Searches `own_domain`, its ancestors and its descendants. Raises `NodeIndexBehind` like `find_release_use`.
     """
     index, encoded_digest = ReleaseIndex(state), digest.encode()
     artifacts = [
@@ -55,7 +66,7 @@ def find_payload_use(state: FederationState, own_domain: str, digest: str) -> st
             return f"{artifact.name} references it"
     for claim in dict.fromkeys(artifact.claim for artifact in artifacts):
         subtree_root = own_domain if claim.domain in index.path(own_domain) else claim.domain
-        if use := find_release_use(state, claim._replace(domain=subtree_root)):
+        if use := find_release_use(state, nodes, claim._replace(domain=subtree_root)):
             return use
     return ""
 
@@ -73,47 +84,61 @@ def _uses_in_policies(
 
 
 def _uses_in_nodes(
-    state: FederationState, domains: list[str], release: VersionClaim
+    state: FederationState, nodes: LiveColumns, domains: list[str], release: VersionClaim
 ) -> Iterator[str]:
-    state_view, encoded_version = StateScan(state), release.version.encode()
-    for domain in domains:
-        for node in nodes_in(state_view, domain):
-            desired = state_view.winner(Key(domain, node.subject, DESIRED_STATE))
-            actual = state_view.winner(Key(domain, node.subject, ACTUAL_STATE))
-            # The version appears verbatim in encoded events, so skip decoding events that do not contain it.
-            if not any(
-                write is not None and encoded_version in write.raw for write in (desired, actual)
-            ):
-                continue
-            if actual and any(
-                matches_version(release, component.version, component.name)
-                for component in actual.body().components
-            ):
-                yield f"{node.subject} runs version {release.version}"
-            if desired and _references_release(desired.body(), release):
-                yield f"{node.subject} has desired version {release.version}"
-
-
-def _uses_in_assignments(
-    state: FederationState, domains: list[str], release: VersionClaim
-) -> Iterator[str]:
-    """Yields a description of each node whose current assignment or rollback target uses `release`."""
+    """Yields a description of nodes that run `release`, or have it as their override, assignment or rollback target."""
     state_view = StateScan(state)
-    # Revision IDs appear literally in the events, so only the assignments that contain one need decoding.
-    encoded_ids = [
-        revision_id.encode() for revision_id in _find_revisions_using(state_view, release)
-    ]
-    for domain in domains if encoded_ids else ():
-        assignments = Assignments(state_view, domain)
-        for node in nodes_in(state_view, domain):
-            writes = state_view.siblings(Key(domain, node.subject, NODE_ASSIGNMENT))
-            if any(
-                encoded_id in write.raw for write in writes for encoded_id in encoded_ids
-            ) and any(
-                matches_version(release, version, name)
-                for name, version in assignments.read_node(node.subject).releases()
-            ):
-                yield f"{node.subject} has version {release.version} in its current or previous assignment"
+    get_assignments = cache(partial(Assignments, state_view))
+    encoded_ids = [revision.encode() for revision in _find_revisions_using(state_view, release)]
+
+    def names_revision(assignment: bytes) -> bool:
+        # Revision IDs appear literally in events and outlines, so neither needs decoding.
+        return any(encoded_id in assignment for encoded_id in encoded_ids)
+
+    select_rows = partial(_select_rows, release, names_revision)
+    for domain, subject in sample_nodes(state, nodes, domains, select_rows, include_observed=True):
+        actual = ACTUAL_STATE.read(state_view, domain, subject)
+        if actual and any(
+            matches_version(release, component.version, component.name)
+            for component in actual.components
+        ):
+            yield f"{subject} runs version {release.version}"
+        desired = DESIRED_STATE.read(state_view, domain, subject)
+        if desired and _references_release(desired, release):
+            yield f"{subject} has desired version {release.version}"
+        writes = state_view.siblings(Key(domain, subject, NODE_ASSIGNMENT))
+        if any(names_revision(write.raw) for write in writes) and any(
+            matches_version(release, version, name)
+            for name, version in get_assignments(domain).read_node(subject).releases()
+        ):
+            yield f"{subject} has version {release.version} in its current or previous assignment"
+
+
+def _select_rows(
+    release: VersionClaim, names_revision: Callable[[bytes], bool], columns: NodeColumns, rows: Rows
+) -> Iterator[int]:
+    """Yields the rows that show `release`, then one of each group of equivalent rows whose assignment may use it."""
+
+    def where(name: str, predicate: Callable[[Any], bool]) -> Column:
+        by_code = CachedPredicate(predicate).evaluate(columns.values[name])
+        return by_code.take(columns.column(name, rows))
+
+    matches = partial(matches_version, release)
+    is_running = where(
+        "installed",
+        lambda installed: any(matches(each.version, each.component) for each in installed),
+    )
+    is_declared = where(
+        "declared",
+        lambda declared: any(matches(version, name) for name, version in declared[1] if name),
+    )
+    yield from rows[is_running | is_declared]
+    assigned = rows[where("steps", names_revision)]
+    # The first node normally uses the release, which saves sorting the others.
+    yield from assigned[:1]
+    keys = (columns.column(name, assigned) for name in ("domain", "steps", "tags", "inputs"))
+    for group in split_rows(assigned, *keys):
+        yield from group if columns.column("inputs").item(group[0]) == UNCACHEABLE else group[:1]
 
 
 def _find_revisions_using(state_view: StateScan, release: VersionClaim) -> Iterator[str]:

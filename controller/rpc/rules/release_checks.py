@@ -91,7 +91,9 @@ def _check_deletion(change: RecordChange[ArtifactSpec], supply_policy: Admission
         for artifact in release
     )
     is_forced = getattr(change.request, "force", False)
-    if not (is_forced or has_copy) and (use := find_release_use(change.after.state, claim)):
+    if not (is_forced or has_copy) and (
+        use := find_release_use(change.after.state, change.nodes, claim)
+    ):
         raise WrongState(
             f"{name} is in use: {use}; use the force option to delete it anyway", subject=name
         )

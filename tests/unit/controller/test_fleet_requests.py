@@ -1,0 +1,117 @@
+"""Tests that requests about a fleet of evicted nodes are correct, and do not visit each node."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from functools import partial
+from pathlib import Path
+
+import grpc
+import pytest
+
+from federation.events import aspects
+from federation.events.identifiers import Key
+from souverix.trust.documents import sha256_digest
+from souverix.v1 import artifact_pb2, enrollment_pb2, node_pb2
+from tests.federation_fixture import ROOT
+from tests.unit.controller.fleet_visits import Visits, write_node
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.linked_federation import tree_in
+
+NODE_COUNT = 30
+MAX_VISITED = 8
+
+#: In the order of their resource names, which differs from the order of their IDs.
+DOMAINS = ("zone-b", "zone")
+
+
+@pytest.fixture
+async def root(tmp_path: Path) -> AsyncIterator[Controller]:
+    async with tree_in(tmp_path) as tree:
+        root, zones = tree.add(ROOT), [tree.add(domain, ROOT) for domain in DOMAINS]
+        await tree.start()
+        for number in range(NODE_COUNT):
+            write = partial(write_node, domain=DOMAINS[number % 2], number=number)
+            await zones[number % 2].submit(write)
+        await root.clock.advance(seconds=10)
+        for zone in zones:
+            await zone.stop()
+        await evict_nodes(root)
+        yield root
+
+
+async def evict_nodes(root: Controller) -> None:
+    await root.stop()
+    await root.start()
+    await root.clock.advance(seconds=10)
+
+
+async def test_listing_enrollments_reads_only_the_listed_ones(
+    root: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    visits = Visits(monkeypatch, root)
+    request = enrollment_pb2.ListEnrollmentsRequest(stages=["ENROLLMENT_STAGE_PENDING"])
+    assert [each.node for each in (await root.stub.ListEnrollments(request)).enrollments] == ["n0"]
+    assert await visits.count() <= MAX_VISITED
+
+    request, names = enrollment_pb2.ListEnrollmentsRequest(page_size=4), list[str]()
+    while request.page_token or not names:
+        reply = await root.stub.ListEnrollments(request)
+        names += (enrollment.name for enrollment in reply.enrollments)
+        request.page_token = reply.next_page_token
+    assert names == sorted(f"domains/{DOMAINS[n % 2]}/enrollments/n{n}" for n in range(NODE_COUNT))
+    assert root.state.table.get_if_hot("zone", "enrollments/n9") is None
+
+
+async def test_deleting_an_artifact_reads_only_nodes_that_may_use_it(
+    root: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def delete(version: str) -> None:
+        subject, digest = f"artifacts/v{version[0]}", sha256_digest(version.encode())
+        spec = artifact_pb2.ArtifactSpec(component="app", version=version, digest=digest)
+        await root.write(Key(ROOT, subject, aspects.ARTIFACT), spec)
+        await root.write(
+            Key(ROOT, subject, aspects.EXISTENCE), aspects.EXISTENCE.message(exists=True)
+        )
+        await root.stub.DeleteArtifact(
+            artifact_pb2.DeleteArtifactRequest(name=f"domains/{ROOT}/{subject}")
+        )
+
+    visits = Visits(monkeypatch, root)
+    await delete("0.9.0")
+    assert await visits.count() <= MAX_VISITED
+    with pytest.raises(grpc.RpcError, match=r"runs version 1\.0\.0"):
+        await delete("1.0.0")
+
+
+async def test_listing_nodes_does_not_enumerate_stale_rows(
+    root: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    nodes, visits = root.replica.nodes, Visits(monkeypatch, root)
+    monkeypatch.setattr(nodes, "refresh_slice", lambda limit: False)
+    nodes.columns.mark_stale(nodes.columns.column("present"))
+    nodes.columns.column("health").fill(node_pb2.RUNTIME_HEALTH_FAILED)
+
+    reply = await root.stub.ListNodes(
+        node_pb2.ListNodesRequest(page_size=1, view="NODE_VIEW_BASIC")
+    )
+
+    assert reply.nodes[0].actual_state.runtime.health != node_pb2.RUNTIME_HEALTH_FAILED
+    assert visits.take_count() <= MAX_VISITED
+
+
+async def test_blob_of_a_deleted_node_stays_downloadable_after_eviction(root: Controller) -> None:
+    inventory, digest = aspects.INVENTORY.message(), sha256_digest(b"ab")
+    blob = inventory.blobs.add(name="packages", digest=digest, size_bytes=2)
+    for chunk in (b"a", b"b"):
+        blob.chunks.add(digest=sha256_digest(chunk), size_bytes=1)
+        await root.host.blobs.put(sha256_digest(chunk), chunk, ROOT)
+    await root.submit(partial(write_node, domain=ROOT, number=99))
+    await root.write(Key(ROOT, "nodes/n99", aspects.INVENTORY), inventory)
+    await root.write(Key(ROOT, "nodes/n99", aspects.EXISTENCE), aspects.EXISTENCE.message())
+    await root.clock.advance(seconds=10)
+    await evict_nodes(root)
+
+    replies = root.stub.DownloadBlob(node_pb2.DownloadBlobRequest(digest=digest))
+
+    assert [reply.data async for reply in replies] == [b"a", b"b"]
