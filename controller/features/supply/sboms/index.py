@@ -267,11 +267,7 @@ class LiveSboms:
             if (host_sbom := find_sbom_claim(inventories[0].body())) is not None:
                 document = await self._lookup_document(ContentClaim(domain, host_sbom.digest))
         rows, host_observations = group.find_remaining_rows(self._columns), []
-        if host_sbom is None:
-            self.nodes.put_host(rows, NO_SBOM, 0)
-        else:
-            observed_ms = self._columns.column("inventory_ms", rows)
-            self.nodes.put_host(rows, _document_number(document), observed_ms)
+        if host_sbom is not None:
             claim = (domain, host_sbom.reference)
             if document is not None:
                 host_observations.append(SbomObservation(host_sbom.digest, document))
@@ -284,6 +280,12 @@ class LiveSboms:
             for subgroup in split_rows(rows, installed)
         ]
         async for subgroup, components in iter_in_slices(subgroups):
+            # Record both kinds of SBOM without a pause, because a node with only its host SBOM would look unaffected.
+            if host_sbom is None:
+                self.nodes.put_host(subgroup, NO_SBOM, 0)
+            else:
+                observed_ms = self._columns.column("inventory_ms", subgroup)
+                self.nodes.put_host(subgroup, _document_number(document), observed_ms)
             observations = self._index_releases(domain, subgroup, components)
             await self.lineage.observe(domain, subgroup, observations + host_observations)
         return True

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 
+from controller.features.supply.sboms.lineage import LineageRecorder
 from federation.events.aspects import INVENTORY, NODE_SBOM
 from federation.events.identifiers import Key
 from souverix.trust.documents import sha256_digest
@@ -77,3 +79,23 @@ async def test_random_changes_and_restarts_match_a_per_node_model(tree: Tree, se
                 assert hosts[node] == HOST or lineage.versions[0].observe_time.seconds == number
             if versions[node]:
                 assert lineage.releases[0].software_version == versions[node]
+
+
+async def test_node_is_not_read_until_its_releases_are_indexed_too(
+    tree: Tree, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root = tree.add("global")
+    await tree.start()
+    await declare(root, "global", "1", sbom=await upload(root, AFFECTED))
+    for node in NODES[:2]:
+        await add_node(root, node)
+    await measure(root, "n1", web("1"))
+    await answer(root, n1="AFFECTED")
+    await root.stop()
+
+    # Indexing pauses after n0, which shares its host SBOM with n1.
+    monkeypatch.setattr(LineageRecorder, "observe", lambda *_: asyncio.Event().wait())
+    await root.start()
+    await root.clock.advance(seconds=5)
+
+    await answer(root, n1="UNKNOWN_NOT_READ")
