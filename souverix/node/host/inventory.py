@@ -6,6 +6,7 @@ LinuxHost and the simulated hosts implement the Host protocol.
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Protocol
@@ -18,6 +19,9 @@ from souverix.v1 import node_pb2, observation_pb2, supply_chain_pb2
 
 FREE_SPACE_STEPS = 20
 """Free space changes constantly, so it triggers a report only when it crosses a multiple of 5% of capacity."""
+
+MIN_FREE_SPACE_CHANGE = 0.01
+"""Hysteresis, as a fraction of capacity, so that free space that hovers around such a multiple is not reported."""
 
 MIN_FREE_FRACTION = 0.05
 """Fraction of a file system that must be free for the node to be healthy."""
@@ -84,15 +88,23 @@ def _build_package_blobs(packages: Packages, os: bytes) -> list[Blob]:
     return [blob for blob in blobs if blob is not None]
 
 
-def change_digest(inventory: observation_pb2.Inventory) -> bytes:
-    """Returns a digest that changes only when the inventory changes enough to be reported."""
+def change_digest(
+    inventory: observation_pb2.Inventory, reported_free_bytes: Mapping[str, int] | None = None
+) -> bytes:
+    """Returns a digest that changes only when the inventory changes enough to be reported.
+
+    Free space counts as unchanged if it is close to its mount point's entry in `reported_free_bytes`.
+    """
     normalized_inventory = observation_pb2.Inventory()
     normalized_inventory.CopyFrom(inventory)
     normalized_inventory.ClearField("observe_time")
     for filesystem in normalized_inventory.filesystems:
         if filesystem.capacity_bytes:
-            step = filesystem.available_bytes * FREE_SPACE_STEPS // filesystem.capacity_bytes
-            filesystem.available_bytes = step
+            free_bytes = filesystem.available_bytes
+            reported_bytes = (reported_free_bytes or {}).get(filesystem.mount_point, free_bytes)
+            if abs(free_bytes - reported_bytes) < filesystem.capacity_bytes * MIN_FREE_SPACE_CHANGE:
+                free_bytes = reported_bytes
+            filesystem.available_bytes = free_bytes * FREE_SPACE_STEPS // filesystem.capacity_bytes
     return hashlib.sha256(normalized_inventory.SerializeToString(deterministic=True)).digest()
 
 

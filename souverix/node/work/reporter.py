@@ -62,6 +62,8 @@ class Reporter:
         self.events = LocalEvents(self.identity.node, self.backlog, self.clock, self.on_append)
         self._log = EventLog(self.identity.node)
         self._health = (node_pb2.RUNTIME_HEALTH_UNSPECIFIED, "")
+        #: The free space in the last inventory that this process reported, by mount point.
+        self._reported_free_bytes: dict[str, int] = {}
         self._report_requested = asyncio.Event()
         self._has_reconnected = False
         #: The result of `_clock_origin_s` at the last state check.
@@ -111,12 +113,22 @@ class Reporter:
     async def report_inventory(self, *, force: bool = False) -> ObservedInventory:
         """Inspects the host, and reports its inventory if it changed or `force` is set. Raises StateUnavailable."""
         observation = await asyncio.to_thread(self._observe)
-        self._health = evaluate_health(observation.inventory)
-        digest = change_digest(observation.inventory)
+        inventory = observation.inventory
+        previous_health, self._health = self._health, evaluate_health(inventory)
+        if self._health != previous_health:
+            # The inventory must show the free space that explains the health, however small the change.
+            self._reported_free_bytes.clear()
+        digest = change_digest(inventory, self._reported_free_bytes)
         if force or digest != self.identity.get_reported_inventory():
-            self._append(nodelink_pb2.Report(inventory=observation.inventory), observation.chunks)
-            self._report_firmware(observation.inventory.firmware_version)
-            self.identity.store_reported_inventory(digest, observation.inventory.firmware_version)
+            self._append(nodelink_pb2.Report(inventory=inventory), observation.chunks)
+            self._report_firmware(inventory.firmware_version)
+            self.identity.store_reported_inventory(
+                change_digest(inventory), inventory.firmware_version
+            )
+            self._reported_free_bytes = {
+                filesystem.mount_point: filesystem.available_bytes
+                for filesystem in inventory.filesystems
+            }
         return observation
 
     def _observe(self) -> ObservedInventory:

@@ -29,6 +29,7 @@ class Machine(SyntheticHost):
 
     firmware_version = "1.0"
     started_s = -UPTIME_S
+    free_pct = 50.0
 
     def __init__(self, clock: SetClock) -> None:
         super().__init__(NODE, 1)
@@ -38,6 +39,8 @@ class Machine(SyntheticHost):
         """See `Host`."""
         found = super().inventory()
         found.firmware_version = self.firmware_version
+        for filesystem in found.filesystems:
+            filesystem.available_bytes = int(filesystem.capacity_bytes * self.free_pct / 100)
         return found
 
     def runtime(self) -> node_pb2.RuntimeState:
@@ -149,6 +152,18 @@ def test_reboots_and_clock_changes_are_reported(node: Reporting) -> None:
     assert node.reports()
     node.clock.wall_us += 10 * US_PER_S
     assert not node.reports()
+
+
+async def test_free_space_that_hovers_is_reported_only_if_it_changes_the_health(
+    node: Reporting,
+) -> None:
+    reported = []
+    for free_pct in (30.1, 29.9, 30.2, 29.5, 29.0, 27.0, 5.1, 4.9, 4.8, 5.2):
+        node.machine.free_pct, before = free_pct, node.backlog.waiting
+        await node.reporter.report_inventory()
+        if node.backlog.waiting > before:
+            reported.append(free_pct)
+    assert reported == [30.1, 29.0, 5.1, 4.9, 5.2]
 
 
 async def test_everything_is_reported_again_when_the_controller_has_lost_reports(
