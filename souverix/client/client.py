@@ -416,11 +416,12 @@ class AsyncClient:
                 if is_first:
                     is_first = False
                     self._warn_if_stale(address, await maybe_await(call.initial_metadata()))
-                    if hasattr(reply, "read_model"):
-                        self._warn_if_behind(address, reply.read_model.pending_node_count)
+                if hasattr(reply, "read_model") and reply.HasField("read_model"):
+                    self._warn_if_behind(address, reply.read_model.pending_node_count)
                 yield reply
             trailers = dict(await maybe_await(call.trailing_metadata()) or ())
-            self._warn_if_behind(address, int(trailers.get(PENDING_NODES_METADATA, 0)))
+            if PENDING_NODES_METADATA in trailers:
+                self._warn_if_behind(address, int(trailers[PENDING_NODES_METADATA]))
         except grpc.RpcError as error:
             raise ApiError.of(error, method, address) from error
         finally:
@@ -481,9 +482,11 @@ class AsyncClient:
             self._note(f"may be stale ({age}): {cause}")
 
     def _warn_if_behind(self, address: str, pending_node_count: int) -> None:
-        """Tells the user if a reply lacks the latest changes to some nodes, at most once per address."""
+        """Tells the user if a reply lacks the latest changes to some nodes, once until the address has caught up."""
         record_index_lag(pending_node_count)
-        if pending_node_count and address not in self._lagging_addresses:
+        if not pending_node_count:
+            self._lagging_addresses.discard(address)
+        elif address not in self._lagging_addresses:
             self._lagging_addresses.add(address)
             self._note(
                 f"recent changes to {format_count(pending_node_count, 'node')} are not included yet, so results may be "

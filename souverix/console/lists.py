@@ -145,6 +145,7 @@ def export_csv(view: PageView, key: str, name: str) -> Response:
     """Streams all rows of the view's listing `key` as a CSV file called `name`.
 
     If an RPC fails midway, the download is aborted, so that a truncated file cannot be mistaken for a complete one.
+    If the node index was behind when the view was loaded, the file's name says so, because CSV has no comments.
 
     Raises:
         BadInput: If the view has no such listing.
@@ -160,7 +161,8 @@ def export_csv(view: PageView, key: str, name: str) -> Response:
             yield _format_csv([cell(row) for cell in columns.values()] for row in rows)
 
     name = "".join(char if char.isascii() and char.isalnum() else "-" for char in name).strip("-")
-    headers = {"Content-Disposition": f'attachment; filename="{name or "list"}.csv"'}
+    suffix = "-incomplete" if view.pending_node_count else ""
+    headers = {"Content-Disposition": f'attachment; filename="{name or "list"}{suffix}.csv"'}
     return StreamingResponse(generate_csv(), headers=headers, media_type="text/csv")
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
-from contextlib import contextmanager
+from contextlib import aclosing, contextmanager
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -18,7 +18,7 @@ from controller.telemetry import catalogue
 from souverix.client import AsyncClient, Context
 from souverix.console.app import Console, Renderer
 from souverix.index_lag import PENDING_NODES_METADATA
-from souverix.v1 import advice_pb2, artifact_pb2, attention_pb2, policy_pb2
+from souverix.v1 import advice_pb2, artifact_pb2, attention_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.features.metrics.gauged import gauging
 from tests.unit.controller.harness import Controller
@@ -116,6 +116,49 @@ async def test_console_page_shows_a_notice(root: Controller, page: str) -> None:
             await root.create_node("n2")
             assert b"processing changes to 1 node" in (await console.show(Request(scope))).body
         assert b"processing changes" not in (await console.show(Request(scope))).body
+
+
+async def test_console_export_is_named_incomplete(root: Controller) -> None:
+    path = f"/domains/{ROOT}/nodes"
+    request = Request({"type": "http", "path": path, "query_string": b"export=page", "headers": []})
+    async with AsyncClient(Context(server=root.address)) as client:
+        console = Console(client, Renderer())
+        with stalled_index(root):
+            await root.create_node("n2")
+            behind = await console.show(request)
+        current = await console.show(request)
+    assert behind.headers["Content-Disposition"].endswith('nodes-incomplete.csv"')
+    assert current.headers["Content-Disposition"].endswith('nodes.csv"')
+
+
+async def test_summary_watch_warns_each_time_the_index_falls_behind(root: Controller) -> None:
+    notes: list[str] = []
+    request = domain_pb2.WatchDomainsRequest(view=domain_pb2.DOMAIN_VIEW_SUMMARY)
+    async with (
+        AsyncClient(Context(server=root.address), notes.append) as client,
+        aclosing(client.watch(request, limit_s=60)) as replies,
+    ):
+        for node_count in (2, 3):
+            with stalled_index(root):
+                await root.create_node(f"n{node_count}")
+                await anext(reply async for reply in replies if reply.read_model.pending_node_count)
+            assert "changes to 1 node are not included yet" in notes.pop()
+            caught_up = await anext(
+                reply
+                async for reply in replies
+                if reply.changed.summary.subtree_node_count == node_count
+            )
+            assert not caught_up.read_model.pending_node_count
+            assert not notes
+
+
+async def test_node_watch_is_never_behind(root: Controller) -> None:
+    with patch.object(root.replica.nodes, "refresh_slice", return_value=False):
+        await root.create_node("n2")
+        assert root.replica.nodes.freshness().pending
+        watch = root.stub.WatchNodes(node_pb2.WatchNodesRequest(filter="id = n2"))
+        assert (await watch.read()).changed.id == "n2"
+        watch.cancel()
 
 
 async def test_advice_attention_and_metrics_are_marked(root: Controller, tmp_path: Path) -> None:

@@ -79,7 +79,7 @@ from federation.writes.transfers import (
 )
 from souverix.index_lag import record_index_lag, track_index_lag
 from souverix.internal.v1 import facts_pb2
-from souverix.v1 import authority_pb2, connectivity_pb2, domain_pb2
+from souverix.v1 import authority_pb2, connectivity_pb2, domain_pb2, reads_pb2
 
 #: Maximum depth of the domain tree. It allows for global, region, zone, cluster and tenant, plus spare levels. The
 #: limit exists because authority terms and many paths grow with the depth.
@@ -309,12 +309,17 @@ class DomainMethods(ServicePart):
     ) -> AsyncIterator[domain_pb2.WatchDomainsResponse]:
         """Yields all domains, then every change."""
         replica, state = self._replica, self._state
+        read_model = reads_pb2.ReadModelFreshness()
 
-        def read() -> Awaitable[DomainReader]:
+        async def read() -> DomainReader:
             domains = [
                 domain for domain in state.authority.records if is_in_scope(state, request, domain)
             ]
-            return self._create_reader(request, domains, caller)
+            read_model.next_offset = state.next_offset
+            with track_index_lag() as lag:
+                reader = await self._create_reader(request, domains, caller)
+            read_model.pending_node_count = lag.pending_node_count
+            return reader
 
         view = DomainView(state, request, read)
         await view.refresh()
@@ -323,6 +328,8 @@ class DomainMethods(ServicePart):
             reply = to_watch_response(event, domain_pb2.WatchDomainsResponse)
             if reply.deleted:
                 reply.deleted = f"domains/{event.item}"
+            if request.view == domain_pb2.DOMAIN_VIEW_SUMMARY:
+                reply.read_model.CopyFrom(read_model)
             yield reply
 
     async def create_domain(
