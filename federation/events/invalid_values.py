@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import functools
 import math
+import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
@@ -38,6 +39,11 @@ MAX_DOCUMENT_DEPTH: Final = 24
 
 #: The wire type for groups, which proto3 does not support.
 _START_GROUP: Final = 3
+
+#: In a serialized `Struct`, these match every NaN or infinity, and the start of every non-empty object or list. They
+#: can also match other data, which only costs time.
+_NON_FINITE_NUMBER: Final = re.compile(rb"\x11.{6}[\xf0-\xff][\x7f\xff]", re.DOTALL)
+_CONTAINER_START: Final = re.compile(rb"[\x2a\x32](?=[\x80-\xff]{0,4}[\x00-\x7f]\x0a)")
 
 #: Removes invalid values from one field of a message, and returns whether it removed any.
 _Sanitizer = Callable[[Any], bool]
@@ -109,9 +115,7 @@ _VALIDATORS: Final[dict[str, Callable[[Any], bool]]] = {
 @functools.cache
 def _build_sanitizers(descriptor: Descriptor) -> tuple[_Sanitizer, ...]:
     if descriptor.full_name == "google.protobuf.Struct":
-        return (
-            lambda struct: sum(_sanitize_value(value, 1) for value in struct.fields.values()) > 0,
-        )
+        return (_sanitize_struct,)
     if descriptor.full_name == "google.protobuf.Value":
         return (lambda value: _sanitize_value(value, 0),)
     return tuple(filter(None, map(build_field_sanitizer, descriptor.fields)))
@@ -169,6 +173,15 @@ def _sanitize_list(name: str, is_valid: Callable[[Any], bool], message: Any) -> 
     for index in reversed(invalid_indexes):
         del values[index]
     return bool(invalid_indexes)
+
+
+def _sanitize_struct(struct: Any) -> bool:
+    # Searching the serialized document is much faster than visiting its values.
+    data = struct.SerializeToString()
+    max_depth = len(_CONTAINER_START.findall(data)) + 1  # The innermost container may be empty.
+    if max_depth < MAX_DOCUMENT_DEPTH and not _NON_FINITE_NUMBER.search(data):
+        return False
+    return sum(_sanitize_value(value, 1) for value in struct.fields.values()) > 0
 
 
 def _sanitize_value(value: Any, depth: int) -> bool:

@@ -11,6 +11,9 @@ from typing import Any, NamedTuple
 
 import pytest
 from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.struct_pb2 import Struct, Value
+from hypothesis import example, given
+from hypothesis import strategies as st
 
 from controller.app import run_replica
 from controller.config.file import load_config
@@ -19,6 +22,7 @@ from federation.errors import InvalidWrite
 from federation.events.aspects import ACTUAL_STATE, DROPPED_REPORTS
 from federation.events.codec import aspect_by_name
 from federation.events.invalid_values import (
+    MAX_DOCUMENT_DEPTH,
     MAX_DURATION_SECONDS,
     MAX_SECONDS,
     MIN_SECONDS,
@@ -175,6 +179,24 @@ def test_only_well_formed_unknown_fields_are_kept(unknown: bytes, is_kept: bool)
     spec.components["app"].MergeFromString(unknown)
     assert remove_invalid(spec) != is_kept
     assert spec.components["app"].SerializeToString() == (unknown if is_kept else b"")
+
+
+@given(
+    leaf=st.floats() | st.text() | st.sampled_from([{}, [], math.nan, math.inf, -math.inf]),
+    depth=st.sampled_from([1, *range(MAX_DOCUMENT_DEPTH - 1, MAX_DOCUMENT_DEPTH + 2)]),
+    list_levels=st.sets(st.integers(1, MAX_DOCUMENT_DEPTH)),
+)
+@example(leaf=[], depth=MAX_DOCUMENT_DEPTH, list_levels={3})
+def test_document_shortcut_agrees_with_visiting_every_value(
+    leaf: Any, depth: int, list_levels: set[int]
+) -> None:
+    for level in range(1, depth):
+        leaf = [leaf] if level in list_levels else {"x": leaf}
+    document = Struct()
+    document["x"] = leaf
+    visited = Value(struct_value=document)  # A `Value` has no shortcut.
+    assert remove_invalid(document) == remove_invalid(visited)
+    assert document == visited.struct_value
 
 
 def test_valid_values_of_every_event_type_are_preserved() -> None:
