@@ -22,7 +22,7 @@ from controller.readmodel.drift_cache import (
     RowInputs,
 )
 from controller.readmodel.ids import GROWTH_FRACTION, INITIAL_ROWS, IdIndex
-from controller.readmodel.node_summary import COLUMNS, NodeSummary
+from controller.readmodel.node_summary import COLUMNS, NodeSummary, build_summary
 from controller.readmodel.totals import COUNTED_FIELDS, EVIDENCE_FIELDS, Totals
 from souverix.v1.drift_pb2 import DriftDelay
 
@@ -402,7 +402,7 @@ class NodeColumns:
         fields: dict[str, Any] = {name: columns[name].item(row) for name in NUMERIC_COLUMNS}
         for name, interner in self.values.items():
             fields[name] = interner.values[columns[name].item(row)]
-        return NodeSummary(**fields)
+        return build_summary(fields)
 
     def mark_stale(self, rows: npt.NDArray[np.bool_], staleness: int = READ) -> None:
         """Marks rows as needing a full read (`READ`) or only a new drift comparison (`COMPARE`).

@@ -35,7 +35,6 @@ import numpy as np
 import numpy.typing as npt
 
 from controller.fleet.revisions.history import REVISION_ASPECTS
-from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.measurements import NodeChange
 from controller.fleet.twin.node import HISTORY_ASPECTS, find_node
 from controller.readmodel.changes import Changes
@@ -45,6 +44,7 @@ from controller.readmodel.compared_rows import compare_rows, mark_changed_inputs
 from controller.readmodel.domain_summaries import DomainTree, OldestReports
 from controller.readmodel.drift_cache import RowInputs
 from controller.readmodel.graph_index import GraphIndex
+from controller.readmodel.node_summary import NodeSummary
 from controller.readmodel.observed_rows import observe_rows
 from controller.readmodel.redundancy_groups import GroupIndex
 from controller.readmodel.store.column_parts import ColumnChanges
@@ -116,6 +116,8 @@ TICK_S = 1.0
 #: Called with the rows that were refreshed and the kind of change.
 RowListener = Callable[[npt.NDArray[np.int64], NodeChange], None]
 
+#: Summaries and their inputs, by subject. A node that does not exist has no summary.
+_Summaries = dict[str, tuple[NodeSummary | None, RowInputs]]
 
 #: The aspects that `observe_rows` can handle, and the kind of change that each represents.
 CHANGE_BY_ASPECT: Final[Mapping[Aspect, NodeChange]] = {
@@ -561,26 +563,18 @@ class LiveColumns:
         subjects = list(subjects)
         if not subjects:
             return []
-        state_view = self._scan(subjects)
-        analyzer = DriftAnalyzer(state_view, self.domain_inputs.now_ms)
+        summaries = self._summarize(self._scan(subjects), subjects)
         changed_subjects, rows = [], []
         for subject in subjects:
             self._dirty_subjects.pop(subject, None)
             self._partial_updates.pop(subject, None)
             node_id = subject.partition("/")[2]
-            try:
-                located_node = find_node(state_view, subject)
-                summary, row_inputs = (
-                    self._summariser.summarize(state_view, analyzer, located_node)
-                    if located_node is not None
-                    else (None, RowInputs())
-                )
-            except Exception:  # noqa: BLE001 an unreadable node must not block other nodes
-                _log.exception("failed to summarise a node", extra={"subject": subject})
+            if subject not in summaries:
                 self.columns.clear_stale(node_id)
                 self._unreadable_subjects.add(subject)
                 continue
             self._unreadable_subjects.discard(subject)
+            summary, row_inputs = summaries[subject]
             if summary is not None:
                 self.groups.add(node_id, summary.labels)
             if self.columns.put(node_id, summary, row_inputs):
@@ -590,6 +584,23 @@ class LiveColumns:
         self._notify_listeners(np.array(rows, np.int64), NodeChange.FACTS)
         self._notify_watchers(changed_subjects)
         return changed_subjects
+
+    def _summarize(self, state_view: StateScan, subjects: Sequence[str]) -> _Summaries:
+        """Returns the summaries of the readable nodes among `subjects`, and logs the others."""
+        summaries: _Summaries = {}
+        try:
+            nodes = [node for subject in subjects if (node := find_node(state_view, subject))]
+            results = self._summariser.summarize(state_view, nodes)
+        except Exception:  # noqa: BLE001 an unreadable node must not block other nodes
+            if len(subjects) == 1:
+                _log.exception("failed to summarise a node", extra={"subject": subjects[0]})
+            else:
+                for subject in subjects:
+                    summaries |= self._summarize(state_view, [subject])
+        else:
+            summaries = dict.fromkeys(subjects, (None, RowInputs()))
+            summaries.update(zip((node.subject for node in nodes), results, strict=True))
+        return summaries
 
     def _subjects(self) -> Iterator[str]:
         """Yields the subject of every node. Nodes may be added during iteration."""

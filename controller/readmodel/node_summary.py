@@ -6,7 +6,7 @@ Summaries are persisted across restarts, so all versions with the same `SUMMARY_
 from the same records.
 
 Most commits only change measurements or link state. The fields derived from these are called *observed* fields, and can
-be updated on their own. The code for the other fields receives neither input, so it cannot depend on them by accident.
+be updated on their own. The other fields are derived from `SummaryDraft.bodies`, which contains neither input.
 The exception is drift, which checks measurements against value limits. `report_digest` therefore covers the results.
 """
 
@@ -16,7 +16,7 @@ import hashlib
 import sys
 from collections.abc import Callable, Sequence
 from functools import reduce
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from typing import Annotated, Any, Final, NamedTuple
 
 import numpy as np
@@ -96,6 +96,7 @@ from federation.events.aspects import (
 )
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key
+from federation.events.invalid_values import remove_invalid
 from federation.state.scan import StateScan
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import node_pb2, observation_pb2
@@ -296,6 +297,14 @@ class NodeSummary(NamedTuple):
 COLUMNS: Final = parse_column_specs(NodeSummary)
 
 
+_get_summary_values: Final = itemgetter(*NodeSummary._fields)
+
+
+def build_summary(fields: dict[str, Any]) -> NodeSummary:
+    """Builds a summary from all of its fields. Matching this many keyword arguments would take far longer."""
+    return NodeSummary._make(_get_summary_values(fields))
+
+
 def hash_text(text: str) -> int:
     """Returns a signed 64-bit hash of a string, or 0 for the empty string."""
     digest = hashlib.blake2b(text.encode(), digest_size=8).digest()
@@ -312,64 +321,127 @@ def hash_blob_references(inventories: Sequence[observation_pb2.Inventory]) -> in
 
 
 def summarize_node(
-    state_view: StateView,
-    analyzer: DriftAnalyzer,
-    located_node: LocatedNode,
-    compare: Callable[[Bodies, LimitResults], tuple[DriftComparison, int]] | None = None,
-    limits: DomainLimits | None = None,
+    state_view: StateView, analyzer: DriftAnalyzer, located_node: LocatedNode
 ) -> NodeSummary:
-    """Computes the summary of an existing node.
+    """Computes the summary of an existing node, without a cached drift comparison."""
+    (draft,) = draft_summaries(state_view, [located_node], analyzer.get_limits)
+    drift = analyzer.compute_drift(located_node)
+    return draft.finish(summarize_drift(drift), drift.valid_until_ms)
 
-    Args:
-        state_view: The replicated state to read.
-        analyzer: Computes the node's drift if `compare` is not given.
-        located_node: The node and its home domain.
-        compare: Given the node's records, returns its (possibly cached) drift comparison and that result's expiry time.
-        limits: The value limits of the node's domain, if the caller has cached them.
+
+def draft_summaries(
+    state_view: StateView,
+    located_nodes: Sequence[LocatedNode],
+    get_limits: Callable[[str], DomainLimits],
+) -> list[SummaryDraft]:
+    """Computes everything but the drift of existing nodes. `get_limits` returns a domain's value limits.
+
+    Each step runs for all nodes before the next one starts. This is much faster than finishing one node at a time,
+    because a step's code stays in the CPU's caches.
     """
-    domain, subject = located_node.placement.domain, located_node.subject
-    values = get_siblings_by_key(state_view, domain, subject, NODE_ASPECTS)
-    winners = select_winners(state_view, values)
-    writes = {aspect: write for aspect, write in winners.items() if aspect in _READ_ASPECTS}
-    if (report := select_latest_report(state_view, winners)) is not None:
-        writes[ACTUAL_STATE] = report
-    bodies: Bodies = {aspect: write.body() for aspect, write in writes.items()}
-    limits, limit_results = limits or analyzer.get_limits(domain), LimitResults()
-    if ACTUAL_STATE in bodies:
-        limit_results = limits.check(bodies[ACTUAL_STATE])
-        clear_measurements(bodies[ACTUAL_STATE])
-    if compare is not None:
-        comparison, valid_until_ms = compare(bodies, limit_results)
-    else:
-        drift = analyzer.compute_drift(located_node)
-        comparison, valid_until_ms = summarize_drift(drift), drift.valid_until_ms
-    fields = _compute_observed_fields(state_view, domain, subject, winners, limits)
-    fields |= _copy_fields(_STEADY_READERS, bodies) | _derive_fields(bodies)
-    if (desired := winners.get(DESIRED_STATE)) is not None:
-        fields["desired_ms"] = get_effective_ms(
-            state_view, Key(domain, subject, DESIRED_STATE), desired
-        )
-    if (inventory := bodies.get(INVENTORY)) is not None:
-        siblings = state_view.siblings(Key(domain, subject, INVENTORY))
+    drafts = [SummaryDraft(state_view, node) for node in located_nodes]
+    for aspect in _READ_ASPECTS:
+        for draft in drafts:
+            if (write := draft.winners.get(aspect)) is not None:
+                draft.bodies[aspect] = write.body()
+    for draft in drafts:
+        draft.read_report(get_limits(draft.domain))
+    for step in _STEPS:
+        for draft in drafts:
+            step(draft)
+    return drafts
+
+
+class SummaryDraft:
+    """A node's records, and the summary fields that have been computed from them so far."""
+
+    def __init__(self, state_view: StateView, located_node: LocatedNode) -> None:
+        self.state_view, self.located_node = state_view, located_node
+        self.domain, self.subject = located_node.placement.domain, located_node.subject
+        values = get_siblings_by_key(state_view, self.domain, self.subject, NODE_ASPECTS)
+        self.winners = select_winners(state_view, values)
+        #: The node's records, without its measurements and link state.
+        self.bodies: dict[Aspect, Any] = {}
+        self.limit_results = LimitResults()
+        self.fields: dict[str, Any] = NodeSummary._field_defaults | {
+            "domain": self.domain,
+            "unconfirmed": has_unconfirmed_writes(state_view, self.domain, self.winners),
+            "conflicted": located_node.placement.disputed
+            or bool(find_conflicted_aspects(state_view, values)),
+        }
+
+    def read_report(self, limits: DomainLimits) -> None:
+        """Adds the measured fields of the node's latest report. The rest of the report goes into `bodies` unchecked."""
+        if (write := select_latest_report(self.state_view, self.winners)) is not None:
+            self.bodies[ACTUAL_STATE] = report = write.unchecked_body()
+            key = Key(self.domain, self.subject, ACTUAL_STATE)
+            fields, self.limit_results = _extract_measurements(
+                report, get_effective_ms(self.state_view, key, write), limits
+            )
+            self.fields |= fields
+
+    def finish(self, comparison: DriftComparison, valid_until_ms: int) -> NodeSummary:
+        """Returns the summary, given the node's drift comparison and the time at which that expires."""
+        self.fields.update(comparison._asdict(), valid_until_ms=valid_until_ms)
+        return build_summary(self.fields)
+
+
+def _validate_report(draft: SummaryDraft) -> None:
+    if ACTUAL_STATE in draft.bodies:
+        remove_invalid(draft.bodies[ACTUAL_STATE])
+
+
+def _add_link_state(draft: SummaryDraft) -> None:
+    report_ms = draft.fields["report_ms"] if ACTUAL_STATE in draft.bodies else None
+    draft.fields |= _compute_link_fields(
+        draft.state_view, draft.domain, draft.subject, draft.winners, report_ms
+    )
+
+
+def _add_records(draft: SummaryDraft) -> None:
+    draft.fields |= _copy_fields(_STEADY_READERS, draft.bodies) | _derive_fields(draft.bodies)
+
+
+def _add_components(draft: SummaryDraft) -> None:
+    draft.fields |= _derive_component_fields(draft.bodies)
+
+
+def _add_inventory(draft: SummaryDraft) -> None:
+    fields, winners = draft.fields, draft.winners
+    if (inventory := draft.bodies.get(INVENTORY)) is not None:
+        siblings = draft.state_view.siblings(Key(draft.domain, draft.subject, INVENTORY))
         losers = (write.body() for write in siblings if write.dot != winners[INVENTORY].dot)
         fields["blobs_hash"] = hash_blob_references([inventory, *losers])
         fields["inventory_ms"] = optional_ms(inventory, "observe_time") or 0
     if (lineage := winners.get(NODE_SBOM)) is not None:
         fields["lineage_hash"] = _hash_lineage(lineage.body())
-    if NODE_ASSIGNMENT in bodies:
-        record = read_assignment(state_view, domain, subject)
+
+
+def _add_assignment(draft: SummaryDraft) -> None:
+    fields = draft.fields
+    if (desired := draft.winners.get(DESIRED_STATE)) is not None:
+        key = Key(draft.domain, draft.subject, DESIRED_STATE)
+        fields["desired_ms"] = get_effective_ms(draft.state_view, key, desired)
+    if NODE_ASSIGNMENT in draft.bodies:
+        record = read_assignment(draft.state_view, draft.domain, draft.subject)
         fields["steps"] = serialize_outline(record)
-        fields["desired_ms"] = max([fields.get("desired_ms", NEVER), *get_step_times_ms(record)])
-    return NodeSummary(
-        domain=domain,
-        unconfirmed=has_unconfirmed_writes(state_view, domain, winners),
-        conflicted=located_node.placement.disputed
-        or bool(find_conflicted_aspects(state_view, values)),
-        valid_until_ms=valid_until_ms,
-        **fields,
-        **comparison._asdict(),
-        **trust_evidence(state_view, domain, subject, bodies)._asdict(),
-    )
+        fields["desired_ms"] = max([fields["desired_ms"], *get_step_times_ms(record)])
+
+
+def _add_trust(draft: SummaryDraft) -> None:
+    evidence = trust_evidence(draft.state_view, draft.domain, draft.subject, draft.bodies)
+    draft.fields |= evidence._asdict()
+
+
+_STEPS: Final = (
+    _validate_report,
+    _add_link_state,
+    _add_records,
+    _add_components,
+    _add_inventory,
+    _add_assignment,
+    _add_trust,
+)
 
 
 def observed_fields(
@@ -385,18 +457,23 @@ def observed_fields(
             return None
         if aspect in _NODE_ASPECTS:
             winners[aspect] = siblings[0]
-    return _compute_observed_fields(state_view, domain, subject, winners, limits)
+    report = select_latest_report(state_view, winners)
+    fields = {} if report is None else measured_fields(state_view, domain, subject, report, limits)
+    fields |= _compute_link_fields(state_view, domain, subject, winners, fields.get("report_ms"))
+    return _OBSERVED | fields
 
 
 #: Observed fields that are the later of `report_ms` and a time that does not depend on the report.
 NOT_BEFORE_REPORT: Final = ("unchanged_until_ms", "update_ms")
 
 _NODE_ASPECTS = frozenset(NODE_ASPECTS)
+
+#: The aspects that a summary decodes, apart from the report and the link state.
 _READ_ASPECTS = frozenset({
-    EXISTENCE, NODE_SPEC, DESIRED_STATE, ACTUAL_STATE, LIFECYCLE, INVENTORY,
+    EXISTENCE, NODE_SPEC, DESIRED_STATE, LIFECYCLE, INVENTORY,
     DRIFT_WAIVER, RECONNECT_INCIDENT, ATTESTATION, DROPPED_REPORTS, PLACEMENT, NODE_ASSIGNMENT,
     *TRUST_ASPECTS,
-})  # fmt: skip
+}) - {ACTUAL_STATE}  # fmt: skip
 
 
 #: The aspects that are embedded unchanged in `souverix.v1.Node`, by path prefix.
@@ -469,9 +546,6 @@ def _derive_fields(bodies: Bodies) -> dict[str, Any]:
     if (lifecycle := bodies.get(LIFECYCLE)) is not None:
         fields["recorded_phase"] = lifecycle.phase
         fields["phase"] = display_lifecycle(lifecycle, actual).phase
-    component_type = spec.component_type if spec is not None else ""
-    if (desired := bodies.get(DESIRED_STATE)) is not None:
-        fields["declared"] = desired.policy, target_versions(desired, component_type, actual)
     declared_hardware = (spec or NODE_SPEC.message()).hardware
     inventory = bodies.get(INVENTORY) or INVENTORY.message()
     fields["reported_serial_hash"] = hash_text(inventory.hardware.serial)
@@ -486,6 +560,24 @@ def _derive_fields(bodies: Bodies) -> dict[str, Any]:
         fields["tags"] = tuple(sorted(set(spec.tags)))
         fields["labels"] = tuple(sorted(spec.labels.items()))
         fields["serial_hash"] = hash_text(spec.hardware.serial)
+    if DROPPED_REPORTS in bodies or (
+        incident is not None and not incident.HasField("resolve_time")
+    ):
+        fields["incident"] = True
+    if attestation is not None:
+        fields["integrity"] = int(get_recorded_integrity(attestation))
+        if attestation.HasField("expire_time"):
+            fields["attested_until_ms"] = attestation.expire_time.ToMilliseconds()
+    return fields
+
+
+def _derive_component_fields(bodies: Bodies) -> dict[str, Any]:
+    """Computes the summary fields that describe a node's declared and reported components."""
+    fields: dict[str, Any] = {}
+    spec, actual = bodies.get(NODE_SPEC), bodies.get(ACTUAL_STATE)
+    component_type = spec.component_type if spec is not None else ""
+    if (desired := bodies.get(DESIRED_STATE)) is not None:
+        fields["declared"] = desired.policy, target_versions(desired, component_type, actual)
     if actual is not None:
         fields["release"] = _get_reported_release(actual, component_type)
         fields["installed"] = list_installed_components(actual)
@@ -506,14 +598,6 @@ def _derive_fields(bodies: Bodies) -> dict[str, Any]:
             fields["release_rejected"] = any(
                 component.verification.HasField("rejected") for component in actual.components
             )
-    if DROPPED_REPORTS in bodies or (
-        incident is not None and not incident.HasField("resolve_time")
-    ):
-        fields["incident"] = True
-    if attestation is not None:
-        fields["integrity"] = int(get_recorded_integrity(attestation))
-        if attestation.HasField("expire_time"):
-            fields["attested_until_ms"] = attestation.expire_time.ToMilliseconds()
     return fields
 
 
@@ -546,33 +630,37 @@ def measured_fields(
 
     Only the measurement fields of the report are validated, so this function must not interpret any other field.
     """
-    report = write.unchecked_body()
+    report_ms = get_effective_ms(state_view, Key(domain, subject, ACTUAL_STATE), write)
+    return _extract_measurements(write.unchecked_body(), report_ms, limits)[0]
+
+
+def _extract_measurements(
+    report: node_pb2.ActualState, report_ms: int, limits: DomainLimits
+) -> tuple[dict[str, Any], LimitResults]:
+    """Removes the measurements from an unchecked report, and returns `measured_fields` and the limit results."""
     remove_invalid_measurements(report)
     fields = {column: read(report) for column, read in _MEASURED_READERS}
-    fields["report_ms"] = report_ms = get_effective_ms(
-        state_view, Key(domain, subject, ACTUAL_STATE), write
-    )
+    fields["report_ms"] = report_ms
     reported_ms = optional_ms(report, "report_time")
     fields["clock_ahead_s"] = 0 if reported_ms is None else _seconds_ahead(reported_ms, report_ms)
     limit_results = limits.check(report)
     clear_measurements(report)
     fields["report_digest"] = hash_report(report, limit_results.serialize())
-    return fields
+    return fields, limit_results
 
 
-def _compute_observed_fields(
-    state_view: StateView, domain: str, subject: str, winners: Winners, limits: DomainLimits
+def _compute_link_fields(
+    state_view: StateView, domain: str, subject: str, winners: Winners, report_ms: int | None
 ) -> dict[str, Any]:
-    """Computes the summary fields that are derived from a node's measurements and link state.
+    """Computes the observed fields that depend on the link state. `report_ms` is None if the node has no report.
 
-    Any field that depends on the report must come from `measured_fields` or be listed in `NOT_BEFORE_REPORT`.
+    Any of them that also depends on the report must be listed in `NOT_BEFORE_REPORT`.
     """
-    fields = dict(_OBSERVED)
-    link_write, report_write = winners.get(LINK_STATE), select_latest_report(state_view, winners)
+    fields: dict[str, Any] = {}
+    link_write = winners.get(LINK_STATE)
     link = None if link_write is None else link_write.body()
-    if report_write is not None:
-        fields |= measured_fields(state_view, domain, subject, report_write, limits)
-        fields["unchanged_until_ms"] = unchanged_until_ms(link, fields["report_ms"])
+    if report_ms is not None:
+        fields["unchanged_until_ms"] = unchanged_until_ms(link, report_ms)
     if link is not None:
         bodies: Any = {LINK_STATE: link}
         fields |= _copy_fields(_OBSERVED_READERS, bodies)

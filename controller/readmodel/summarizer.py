@@ -3,27 +3,21 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 
 from controller.fleet.state_view import (
-    Bodies,
     StateView,
 )
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import LocatedNode
-from controller.fleet.twin.value_limits import LimitResults
 from controller.readmodel.drift_cache import (
-    UNCACHEABLE,
     ComparisonCache,
     DomainInputsCache,
-    DriftComparison,
     RowInputs,
     digest_node_inputs,
     summarize_drift,
 )
-from controller.readmodel.node_summary import NodeSummary, summarize_node
-from federation.events.aspects import (
-    NODE_SPEC,
-)
+from controller.readmodel.node_summary import NodeSummary, SummaryDraft, draft_summaries
 from federation.state.state import FederationState
 
 
@@ -35,35 +29,34 @@ class Summarizer:
         self.comparisons = ComparisonCache()
 
     def summarize(
-        self, state_view: StateView, analyzer: DriftAnalyzer, located_node: LocatedNode
-    ) -> tuple[NodeSummary, RowInputs]:
-        """Returns the summary of an existing node, and the inputs from which it was computed."""
-        domain_inputs = self.domain_inputs.get(located_node.placement.domain)
-        inputs = UNCACHEABLE
+        self, state_view: StateView, located_nodes: Sequence[LocatedNode]
+    ) -> list[tuple[NodeSummary, RowInputs]]:
+        """Returns the summary of each existing node, and the inputs from which it was computed."""
+        analyzer = DriftAnalyzer(state_view, self.domain_inputs.now_ms)
+        drafts = draft_summaries(state_view, located_nodes, self.domain_inputs.get_limits)
+        inputs = [self._digest_inputs(analyzer, draft) for draft in drafts]
+        return [
+            (self._finish(analyzer, draft, row_inputs), row_inputs)
+            for draft, row_inputs in zip(drafts, inputs, strict=True)
+        ]
 
-        def compare(bodies: Bodies, limit_results: LimitResults) -> tuple[DriftComparison, int]:
-            nonlocal inputs
-            inputs = digest_node_inputs(
-                located_node.placement.domain,
-                located_node.subject,
-                bodies,
-                limit_results,
-                lambda: analyzer.assignments(located_node.placement.domain).read_node(
-                    located_node.subject
-                ),
-            )
-            spec = bodies.get(NODE_SPEC)
-            cache_key = self.domain_inputs.cache_key(
-                domain_inputs, inputs, sorted(set(spec.tags)) if spec is not None else ()
-            )
-            comparison = self.comparisons.get(cache_key)
-            if comparison is not None:
-                return comparison, sys.maxsize
-            drift = analyzer.compute_drift(located_node)
-            comparison = summarize_drift(drift)
-            self.comparisons.put(cache_key, comparison)
-            return comparison, drift.valid_until_ms
+    def _digest_inputs(self, analyzer: DriftAnalyzer, draft: SummaryDraft) -> RowInputs:
+        digest = digest_node_inputs(
+            draft.domain,
+            draft.subject,
+            draft.bodies,
+            draft.limit_results,
+            lambda: analyzer.assignments(draft.domain).read_node(draft.subject),
+        )
+        return RowInputs(self.domain_inputs.get(draft.domain), digest)
 
-        limits = self.domain_inputs.get_limits(located_node.placement.domain)
-        summary = summarize_node(state_view, analyzer, located_node, compare, limits)
-        return summary, RowInputs(domain_inputs, inputs)
+    def _finish(
+        self, analyzer: DriftAnalyzer, draft: SummaryDraft, row_inputs: RowInputs
+    ) -> NodeSummary:
+        cache_key = self.domain_inputs.cache_key(*row_inputs, draft.fields["tags"])
+        if (comparison := self.comparisons.get(cache_key)) is not None:
+            return draft.finish(comparison, sys.maxsize)
+        drift = analyzer.compute_drift(draft.located_node)
+        comparison = summarize_drift(drift)
+        self.comparisons.put(cache_key, comparison)
+        return draft.finish(comparison, drift.valid_until_ms)

@@ -14,8 +14,7 @@ from controller.fleet.revisions.edits import write_policy
 from controller.fleet.state_view import timestamp
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import find_node
-from controller.readmodel.node_summary import summarize_node
-from controller.readmodel.summarizer import Summarizer
+from controller.readmodel.node_summary import SummaryDraft, summarize_node
 from federation.events.aspects import ACTUAL_STATE, DRIFT_WAIVER, EXISTENCE, PLACEMENT
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2
@@ -75,7 +74,7 @@ class Fleet:
     def refresh(self) -> int:
         """Refreshes the rows, compares them with a recomputation, and returns the number of full reads."""
         with patch.object(
-            Summarizer, "summarize", autospec=True, side_effect=Summarizer.summarize
+            SummaryDraft, "finish", autospec=True, side_effect=SummaryDraft.finish
         ) as read:
             self._follower.follow()
             self._follower.settle()

@@ -12,8 +12,7 @@ from hypothesis import strategies as st
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.measurements import NodeChange
 from controller.fleet.twin.node import find_node
-from controller.readmodel.node_summary import MAX_AHEAD_S, summarize_node
-from controller.readmodel.summarizer import Summarizer
+from controller.readmodel.node_summary import MAX_AHEAD_S, SummaryDraft, summarize_node
 from federation.events.aspects import ACTUAL_STATE, EXISTENCE, LINK_STATE, PLACEMENT
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2
@@ -81,7 +80,7 @@ def test_a_node_is_read_again_unless_the_change_is_known_to_be_small(
     told: list[NodeChange] = []
     with (
         patch.object(
-            Summarizer, "summarize", autospec=True, side_effect=Summarizer.summarize
+            SummaryDraft, "finish", autospec=True, side_effect=SummaryDraft.finish
         ) as read,
         follower.live.listen(lambda _, change: told.append(change)),
     ):

@@ -19,7 +19,9 @@ from hypothesis import strategies as st
 from controller.eventlog.port import EMPTY_HASH, hash_after
 from controller.fleet.revisions.edits import write_policy
 from controller.fleet.revocation.nodes import build_node_revocation
+from controller.fleet.state_view import StateView
 from controller.fleet.twin.history import Histories
+from controller.fleet.twin.node import LocatedNode, find_node
 from controller.readmodel import column_checkpoint, live_columns
 from controller.readmodel.changes import Changes
 from controller.readmodel.columns import READ, RowBlock
@@ -396,6 +398,23 @@ async def test_node_that_failed_to_load_is_read_after_a_restart(
     life.settle()
     await life.end()
     assert contents(life.live.columns) == summarize_uncached(fleet.controller)
+
+
+def test_unreadable_node_does_not_affect_its_batch(fleet: RandomFleet) -> None:
+    expected = summarize_uncached(fleet.controller)
+    unreadable_id, _ = expected.popitem()
+
+    def find_or_fail(state_view: StateView, subject: str) -> LocatedNode | None:
+        if subject == f"nodes/{unreadable_id}":
+            raise RuntimeError
+        return find_node(state_view, subject)
+
+    live = LiveColumns(fleet.controller.state, Changes(), lambda: fleet.controller.now_ms)
+    live.start()
+    with patch.object(live_columns, "find_node", find_or_fail):
+        assert not live.refresh_slice(10_000)
+    assert expected
+    assert contents(live.columns) == expected
 
 
 async def test_revocation_just_before_shutdown_applies_after_restart(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ from controller.app import FEATURES
 from controller.features.rollouts import coalescing
 from controller.features.rollouts.counts import count_nodes
 from controller.fleet.state_view import committed_state
-from controller.readmodel.summarizer import Summarizer
+from controller.readmodel.node_summary import SummaryDraft
 from federation.events import aspects
 from souverix.internal.v1 import event_pb2
 from souverix.v1 import node_pb2
@@ -58,7 +58,7 @@ async def test_events_commits_and_reads_per_node(tree: Tree) -> None:
     root = tree[ROOT]
     first_offset = root.state.next_offset
     with mock.patch.object(
-        Summarizer, "summarize", autospec=True, side_effect=Summarizer.summarize
+        SummaryDraft, "finish", autospec=True, side_effect=SummaryDraft.finish
     ) as summarize:
         await start_rollout(root, max_unavailable=NODES // 2, soak_s=1)
         await root.clock.advance(seconds=25)
@@ -73,7 +73,9 @@ async def test_events_commits_and_reads_per_node(tree: Tree) -> None:
         for run in commit.runs
         for event in run.events
     )
-    reads = sum(committed_state(call.args[1]) is root.state for call in summarize.call_args_list)
+    reads = sum(
+        committed_state(call.args[0].state_view) is root.state for call in summarize.call_args_list
+    )
     assert events.pop(aspects.NODE_ASSIGNMENT) == 3 * NODES
     assert events.pop(aspects.ACTUAL_STATE) == events.pop(aspects.LOCAL_EVENT) == NODES
     assert events.total() <= 0.7 * NODES
