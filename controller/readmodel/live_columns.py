@@ -52,7 +52,7 @@ from controller.readmodel.store.connections import StoreFileCorrupt
 from controller.readmodel.store.store import Store
 from controller.readmodel.summarizer import Summarizer
 from controller.readmodel.trust_scores import invalidate_trust_after_commit
-from controller.scheduling.time_slices import BacklogSlicer, TimeSlicer
+from controller.scheduling.time_slices import BacklogSlicer, RpcPriority, TimeSlicer
 from federation.events.aspects import (
     ACTUAL_STATE,
     ADMISSION,
@@ -155,6 +155,8 @@ class LiveColumns:
         self.tree = DomainTree(state)
         self.graph = GraphIndex(state, changes)
         self.groups = GroupIndex(state, self.columns, self.list_unread)
+        #: Shared by the work that creates a backlog and the work that clears it.
+        self.rpc_priority = RpcPriority(lambda: self.has_caught_up and self._has_backlog())
         #: Whether the initial load has completed.
         self.has_caught_up = False
         #: The offset of the first commit, such as a policy change, for which rows may still have to be recomputed.
@@ -218,6 +220,7 @@ class LiveColumns:
             # During the initial load, unread nodes are missing from query results, so run at full speed.
             spent_s = time.monotonic() - start_s
             await (slicer.pause(spent_s) if self.has_caught_up else asyncio.sleep(0))
+            await self.rpc_priority.wait()
 
     def _has_burst(self) -> bool:
         """Returns whether the pending updates cost as much as `BURST_REPORTS` reports. A step counts as a full read."""
@@ -350,9 +353,9 @@ class LiveColumns:
         self.columns.mark_expired(self._now_ms())
         deadline_s = time.monotonic() + MAX_WAIT_S
         limit = BACKLOG_SLICE if self._has_backlog() else SLICE
-        # The sleep only yields to other tasks; there is no event to wait for.
-        while self.refresh_slice(limit) and time.monotonic() < deadline_s:  # noqa: ASYNC110
+        while self.refresh_slice(limit) and time.monotonic() < deadline_s:
             await asyncio.sleep(0)
+            await self.rpc_priority.wait()
         freshness = self.freshness()
         record_index_lag(freshness.pending)
         return freshness

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Callable
 
 #: Fraction of time available to background work while the loop is not busy.
 IDLE_SHARE = 0.2
@@ -30,6 +31,13 @@ BUSY_CALLS_PER_S = 20.0
 #: Minimum and maximum time for which work with a backlog runs without a pause.
 MIN_TURN_S = 0.004
 MAX_TURN_S = 0.05
+
+#: The event loop iterations, and the time for its own threads, that gRPC is given to accept the next RPC.
+ACCEPT_ITERATIONS = 12
+ACCEPT_S = 0.002
+
+#: After this long, bulk work continues even if RPCs keep arriving.
+MAX_PRIORITY_S = 0.25
 
 
 class RpcCounter:
@@ -81,3 +89,49 @@ class BacklogSlicer:
             start_s = time.monotonic()
             await asyncio.sleep(MIN_TURN_S)
             self._remaining_s = min(time.monotonic() - start_s, MAX_TURN_S)
+
+
+class RpcPriority:
+    """Holds back bulk work during a burst of RPCs, if `has_backlog` returns true.
+
+    gRPC accepts one RPC at a time, and needs several event loop iterations for each. If every iteration also ran a
+    slice of bulk work, the dozen RPCs of a console page would take seconds. Bulk work is held back for at most half
+    of the time.
+    """
+
+    def __init__(
+        self, has_backlog: Callable[[], bool], rpc_counter: RpcCounter = RPC_COUNTER
+    ) -> None:
+        self._has_backlog = has_backlog
+        self._rpc_counter = rpc_counter
+        self._seen_count = rpc_counter.count
+        self._next_hold_s = 0.0
+        #: Signals the end of the current hold. None if there is no hold.
+        self._released: asyncio.Event | None = None
+
+    async def wait(self) -> None:
+        """Waits until the current burst of RPCs, if any, has been accepted."""
+        if self._released is not None:
+            await self._released.wait()
+        elif time.monotonic() >= self._next_hold_s and self._poll_rpcs() and self._has_backlog():
+            await self._hold()
+
+    async def _hold(self) -> None:
+        start_s = time.monotonic()
+        self._released = released = asyncio.Event()
+        try:
+            while True:
+                await asyncio.sleep(ACCEPT_S)
+                for _ in range(ACCEPT_ITERATIONS):
+                    await asyncio.sleep(0)
+                if time.monotonic() - start_s >= MAX_PRIORITY_S or not self._poll_rpcs():
+                    return
+        finally:
+            now_s = time.monotonic()
+            self._released, self._next_hold_s = None, now_s + (now_s - start_s)
+            released.set()
+
+    def _poll_rpcs(self) -> bool:
+        """Returns whether an RPC has arrived since the last call."""
+        previous_count, self._seen_count = self._seen_count, self._rpc_counter.count
+        return self._seen_count != previous_count

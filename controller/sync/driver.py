@@ -337,6 +337,8 @@ class SessionDriver:
         message = "the connection was lost"
         try:
             async for frame in incoming_frames:
+                if self.is_child:
+                    await self._replica.nodes.rpc_priority.wait()
                 await self._scheduler.turns.wait()
                 self.last_seen_ms = wall_ms()
                 self._execute(self.session.on_frame(frame, monotonic_ms(), self._read_clock()))

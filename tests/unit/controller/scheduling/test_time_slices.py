@@ -7,14 +7,17 @@ from collections.abc import Callable
 import pytest
 
 from controller.scheduling.time_slices import (
+    ACCEPT_S,
     BUSY_LOAD,
     BUSY_SHARE,
     IDLE_SHARE,
     MAX_PAUSE_S,
+    MAX_PRIORITY_S,
     MAX_TURN_S,
     MIN_TURN_S,
     BacklogSlicer,
     RpcCounter,
+    RpcPriority,
     TimeSlicer,
 )
 
@@ -110,3 +113,40 @@ async def test_backlog_gets_as_much_time_as_other_work_took(
     for _ in range(10_000):
         await slicer.pause(0.0001)
     assert 1 / len(loop.pauses) == pytest.approx(turn_s, rel=0.06)
+
+
+@pytest.mark.parametrize(
+    ("has_backlog", "rpc_count", "held_s"), [(True, 1, ACCEPT_S), (True, 0, 0), (False, 1, 0)]
+)
+async def test_bulk_work_waits_only_for_a_new_rpc_during_a_backlog(
+    loop: Loop, has_backlog: bool, rpc_count: int, held_s: float
+) -> None:
+    calls = RpcCounter()
+    priority = RpcPriority(lambda: has_backlog, calls)
+    calls.count += rpc_count
+    for _ in range(2):
+        await priority.wait()
+        loop.block(1)
+    assert sum(loop.pauses) == held_s
+
+
+async def test_continuous_rpcs_leave_half_of_the_time_to_bulk_work(loop: Loop) -> None:
+    calls = RpcCounter()
+    priority = RpcPriority(lambda: True, calls)
+    loop.on_sleep = lambda _: setattr(calls, "count", calls.count + 1)
+    calls.count += 1
+    for _ in range(5000):
+        await priority.wait()
+        loop.block(0.001)
+    assert sum(loop.pauses) == pytest.approx(5, abs=MAX_PRIORITY_S)
+
+
+async def test_cancelled_hold_releases_other_bulk_work() -> None:
+    calls = RpcCounter()
+    priority = RpcPriority(lambda: True, calls)
+    calls.count += 1
+    first, second = (asyncio.create_task(priority.wait()) for _ in range(2))
+    await sleep(0)
+    assert not second.done()
+    first.cancel()
+    await second
