@@ -37,6 +37,6 @@ def install(host: Host) -> None:
         host.run_always(replicator)
         host.before_serving(replicator.discover_peers)
         host.signals.provide(ContentReplicationSignal, content.signals)
-        host.replica.store.snapshots.source = replicator.offer_snapshots
+        host.replica.store.snapshots.set_source(replicator.offer_snapshots)
         if isinstance(host.replica.log, ArchivedLog):
             host.replica.log.set_segment_fetcher(replicator.fetch_segment)

@@ -73,11 +73,15 @@ class Snapshots:
 
     def __init__(self, file: StoreFile) -> None:
         #: None if the controller cannot have other replicas.
-        self.source: SnapshotSource | None = None
+        self._source: SnapshotSource | None = None
         self._file = file
         self._directory = file.path.with_name("store-snapshots")
         self._replay_marker = file.path.with_name(f"{file.path.name}.replay")
         self._is_replay_required = False
+
+    def set_source(self, source: SnapshotSource) -> None:
+        """Registers the provider of snapshots from other replicas. Call it before the store is opened."""
+        self._source = source
 
     def open(self, *, require_replay: bool) -> None:
         """Deletes the leftovers of interrupted transfers. Blocks.
@@ -167,12 +171,12 @@ class Snapshots:
         Returns:
             True if the store file was closed, and must be opened again.
         """
-        if self.source is None or self._is_replay_required:
+        if self._source is None or self._is_replay_required:
             return False
         size_bytes = await run_disk_io(os.path.getsize, self._file.path) if next_offset else 0
         local_store = LocalStore(digest_format(provenance), next_offset, size_bytes)
         path, is_closed = self._directory / self._file.path.name, False
-        async with aclosing(self.source(local_store)) as offers:
+        async with aclosing(self._source(local_store)) as offers:
             async for replica, chunks in offers:
                 start_s = time.monotonic()
                 try:

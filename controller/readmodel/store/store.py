@@ -173,7 +173,7 @@ class Store:
     ) -> LogPosition | None:
         """Opens the store, and restores the state from it if it matches the event log.
 
-        A file that is unusable or far behind is first replaced with a snapshot, if `snapshots.source` offers one.
+        A file that is unusable or far behind is first replaced with a snapshot, if another replica offers one.
 
         Args:
             nonce: The nonce that identifies the event log.

@@ -200,7 +200,7 @@ async def _take_turns(fleet: RandomFleet, chance: Random, paths: list[Path]) -> 
                 await running.write()
         stored_offset = running.store.durable_to
         starting = Life(path, fleet.controller)
-        starting.store.snapshots.source = offer(running.store, flip_bit, bytes)
+        starting.store.snapshots.set_source(offer(running.store, flip_bit, bytes))
         await starting.begin()
         assert starting.store.durable_to >= stored_offset
         await running.end()

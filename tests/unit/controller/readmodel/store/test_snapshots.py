@@ -75,7 +75,7 @@ async def peer(peer_path: Path, log: Log, old_offset: int) -> AsyncIterator[Stor
 async def start(path: Path, log: Log, source: SnapshotSource, nonce: bytes = NONCE) -> int:
     """Starts and stops a replica, checks its state, and returns the offset at which its replay began."""
     opened = Opened(path, log)
-    opened.store.snapshots.source = source
+    opened.store.snapshots.set_source(source)
     try:
         offset = await opened.open(nonce)
         await opened.store.snapshots.finish_replay()
@@ -158,7 +158,7 @@ async def test_required_replay_uses_no_snapshot_even_after_a_restart(
     path: Path, log: Log, peer: Store
 ) -> None:
     interrupted = Opened(path, log).store
-    interrupted.snapshots.source = offer(peer, bytes)
+    interrupted.snapshots.set_source(offer(peer, bytes))
     assert await interrupted.open(NONCE, log.hash_before, rebuild=True) is None
     await interrupted.close()
 
