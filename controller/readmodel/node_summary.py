@@ -469,7 +469,7 @@ NOT_BEFORE_REPORT: Final = ("unchanged_until_ms", "update_ms")
 _NODE_ASPECTS = frozenset(NODE_ASPECTS)
 
 #: The aspects that a summary decodes, apart from the report and the link state.
-_READ_ASPECTS: Final[frozenset[Aspect]] = frozenset({
+_READ_ASPECTS = frozenset[Aspect]({
     EXISTENCE, NODE_SPEC, DESIRED_STATE, LIFECYCLE, INVENTORY,
     DRIFT_WAIVER, RECONNECT_INCIDENT, ATTESTATION, DROPPED_REPORTS, PLACEMENT, NODE_ASSIGNMENT,
     *TRUST_ASPECTS,
