@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from controller.fleet.domain_rules import (
     effective_drift_correction,
@@ -96,14 +96,17 @@ def check_domain(state_view: StateView, domain: str) -> None:
         )
 
 
-def nodes_in(state_view: StateView, domain: str) -> Iterator[LocatedNode]:
+def nodes_in(
+    state_view: StateView, domain: str, subjects: Iterable[str] | None = None
+) -> Iterator[LocatedNode]:
     """Yields the nodes directly in a domain, excluding subdomains, in no particular order.
 
-    When reading committed state, evicted nodes are loaded without being cached.
+    If `subjects` is given, only those nodes are considered. When reading committed state, evicted nodes are loaded
+    without being cached.
     """
     state = committed_state(state_view)
     reader: StateView = StateScan(state) if state_view is state else state_view
-    for subject in state.iter_subjects(domain, "nodes"):
+    for subject in state.iter_subjects(domain, "nodes") if subjects is None else subjects:
         if not may_have_flags(state, domain, subject, IS_HOME):
             continue
         located_node = find_node(reader, subject, within=domain)

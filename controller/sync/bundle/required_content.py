@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Collection, Container, Iterator
+from itertools import islice
 from typing import NamedTuple
 
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
@@ -184,16 +185,17 @@ async def _iter_nodes(
     state: FederationState, domain: str, supply_policy: AdmissionPolicy
 ) -> AsyncIterator[tuple[AssignedNode, _NodePlatform]]:
     """Yields each node of a domain with its platform."""
-    for index, subject in enumerate([node.subject for node in nodes_in(state, domain)]):
-        if not index % NODES_PER_SLICE:
-            await asyncio.sleep(0)
-            state_view = StateScan(state)
-            assignments = Assignments(state_view, domain, supply_policy)
-        platform = read_node_platform(state_view, domain, subject)
-        yield (
-            assignments.read_node(subject),
-            _NodePlatform(platform.architecture, platform.hardware_model),
-        )
+    subjects = state.iter_subjects(domain, "nodes")
+    while batch := list(islice(subjects, NODES_PER_SLICE)):
+        state_view = StateScan(state, batch)
+        assignments = Assignments(state_view, domain, supply_policy)
+        for node in nodes_in(state_view, domain, batch):
+            platform = read_node_platform(state_view, domain, node.subject)
+            yield (
+                assignments.read_node(node.subject),
+                _NodePlatform(platform.architecture, platform.hardware_model),
+            )
+        await asyncio.sleep(0)
 
 
 def _iter_target_revisions(state: FederationState, domain: str) -> Iterator[StateDeclaration]:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Any
 
 import pytest
@@ -28,6 +29,7 @@ class Visits:
     def __init__(self, patch: pytest.MonkeyPatch, controller: Controller) -> None:
         self.controller = controller
         self._visits: list[tuple[object, str]] = []
+        self._slice_counts: list[int] | None = None
         for method in ("load", "peek", "transitions", "links"):
             patch.setattr(Store, method, self._record_argument(getattr(Store, method)))
         for cls, method in ((NodeColumns, "subjects"), (FederationState, "iter_subjects")):
@@ -38,6 +40,14 @@ class Visits:
         await self.controller.clock.advance(seconds=65)
         return self.take_count()
 
+    async def count_largest_slice(self, work: Awaitable[object]) -> int:
+        """Runs `work`, and returns the most nodes that were visited in one iteration of the event loop."""
+        self._slice_counts = counts = [0]
+        await work
+        await asyncio.sleep(0)
+        self._slice_counts = None
+        return max(counts)
+
     def take_count(self) -> int:
         """Returns the number of nodes visited since the last count."""
         replica = self.controller.replica
@@ -46,10 +56,16 @@ class Visits:
         self._visits.clear()
         return sum(subject.startswith(("nodes/", "enrollments/")) for subject in subjects)
 
+    def _record(self, owner: object, subjects: Iterable[str]) -> None:
+        self._visits += ((owner, subject) for subject in subjects)
+        if self._slice_counts is not None:
+            counts = self._slice_counts
+            asyncio.get_running_loop().call_soon(lambda: counts.append(self.take_count()))
+
     def _record_argument(self, method: Callable[..., Any]) -> Callable[..., Any]:
         def record(store: Store, domain: str, subjects: Iterable[str]) -> Any:
             names = [subjects] if isinstance(subjects, str) else subjects
-            self._visits += ((store, name) for name in names)
+            self._record(store, names)
             return method(store, domain, subjects)
 
         return record
@@ -57,7 +73,7 @@ class Visits:
     def _record_results(self, method: Callable[..., Iterator[str]]) -> Callable[..., Iterator[str]]:
         def record(owner: object, *arguments: object) -> Iterator[str]:
             for subject in method(owner, *arguments):
-                self._visits.append((owner, subject))
+                self._record(owner, [subject])
                 yield subject
 
         return record

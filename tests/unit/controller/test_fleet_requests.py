@@ -9,6 +9,7 @@ from pathlib import Path
 import grpc
 import pytest
 
+from controller.sync.bundle import required_content
 from federation.events import aspects
 from federation.events.identifiers import Key
 from souverix.trust.documents import sha256_digest
@@ -20,6 +21,7 @@ from tests.unit.controller.linked_federation import tree_in
 
 NODE_COUNT = 30
 MAX_VISITED = 8
+SLICE_SIZE = 4
 
 #: In the order of their resource names, which differs from the order of their IDs.
 DOMAINS = ("zone-b", "zone")
@@ -115,3 +117,16 @@ async def test_blob_of_a_deleted_node_stays_downloadable_after_eviction(root: Co
     replies = root.stub.DownloadBlob(node_pb2.DownloadBlobRequest(digest=digest))
 
     assert [reply.data async for reply in replies] == [b"a", b"b"]
+
+
+async def test_bundle_export_reads_nodes_in_slices(
+    root: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(required_content, "NODES_PER_SLICE", SLICE_SIZE)
+    spec = artifact_pb2.ArtifactSpec(component="app", version="2.0.0", digest=sha256_digest(b"2"))
+    await root.write(Key(ROOT, "artifacts/v2", aspects.ARTIFACT), spec)
+    await root.clock.advance(seconds=10)
+
+    search = required_content.find_required_content(root.state, ROOT)
+
+    assert 0 < await Visits(monkeypatch, root).count_largest_slice(search) <= MAX_VISITED
