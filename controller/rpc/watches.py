@@ -30,7 +30,7 @@ from controller.replica.replica import Replica
 from controller.rpc.missed_writes import MissedWrites
 from controller.rpc.paging import decode_token, encode_token, query_digest
 from controller.rpc.watch_backlog import Backlog, Position
-from controller.scheduling.sliced_scan import iter_in_slices
+from controller.scheduling.sliced_scan import collect_in_slices, iter_in_slices, sort_in_slices
 from federation.events.aspects import KEY_RETIREMENT
 from federation.events.identifiers import Key
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED
@@ -94,7 +94,7 @@ class WatchView(Protocol[Resource_co]):
     """Defines the contents of a watch. Items are identified by strings."""
 
     def items(self) -> Iterable[str]:
-        """Returns all items that may be visible now, in display order."""
+        """Returns all items that may be visible now, in display order unless the watch sets `sort_items`."""
 
     def touched(self, applied_commit: AppliedCommit) -> Iterable[str]:
         """Returns the items that a commit may have changed. Runs on the write path, so it must be fast."""
@@ -111,7 +111,7 @@ class SharedInputs(NamedTuple):
 
     #: The collections that contain the records, such as "policies".
     collections: Collection[str]
-    #: Returns the items that depend on any of the given keys.
+    #: Returns the items that depend on any of the given keys. The state can change while they are consumed.
     find_dependents: Callable[[list[Key]], Iterable[str]]
 
 
@@ -126,6 +126,8 @@ class Watch(Generic[R]):
         prepare: Receives each batch of items before they are shown, so that the view can build them together.
         shared_inputs: The records that affect several items.
         include_computed: Whether to follow the node values that are recomputed after a commit, such as drift.
+        sort_items: Whether to sort and deduplicate the view's items in slices, because there can be very many. The
+            state can then change while they are consumed.
     """
 
     def __init__(
@@ -138,6 +140,7 @@ class Watch(Generic[R]):
         prepare: Callable[[list[str]], None] = lambda _: None,
         shared_inputs: SharedInputs | None = None,
         include_computed: bool = False,
+        sort_items: bool = False,
     ) -> None:
         self._replica = replica
         self._state = replica.state
@@ -146,6 +149,7 @@ class Watch(Generic[R]):
         self._prepare = prepare
         self._shared_inputs = shared_inputs or SharedInputs((), lambda _: ())
         self._include_computed = include_computed
+        self._sort_items = sort_items
         self._invalidations = _summarize_invalidations(replica.state)
         self._tokens = ResumeTokens(
             replica.state, request, b"%b/%b" % (replica.log_nonce, self._invalidations)
@@ -171,7 +175,7 @@ class Watch(Generic[R]):
             initial_events = (
                 self._build_missed_events(resume_token)
                 if resume_token
-                else self._build_events(self._view.items(), "")
+                else self._build_events(await self._list_items(), "")
             )
             async for event in initial_events:
                 yield event
@@ -180,12 +184,16 @@ class Watch(Generic[R]):
                 yield event
             yield self._build_bookmark()
 
+    async def _list_items(self) -> Iterable[str]:
+        items = self._view.items()
+        return await sort_in_slices(items) if self._sort_items else list(items)
+
     async def _build_missed_events(self, token: str) -> AsyncGenerator[WatchEvent[R], None]:
         missed = await MissedWrites.find(self._replica, self._tokens.decode(token))
         collections, find_dependents = self._shared_inputs
-        dependents = set(find_dependents(await missed.find_keys(collections)))
+        dependents = await collect_in_slices(find_dependents(await missed.find_keys(collections)))
         batch: list[str] = []
-        async for item in iter_in_slices(list(self._view.items())):
+        async for item in iter_in_slices(await self._list_items()):
             if item in dependents or self._view.has_changed(item, missed):
                 batch.append(item)
             if len(batch) == ITEMS_PER_SLICE:
@@ -209,7 +217,7 @@ class Watch(Generic[R]):
                 yield event
             if self._poll is not None and now() >= next_poll_s:
                 poll_start_s = now()
-                polled_items = await self._poll()
+                polled_items = list(await self._poll())
                 pause_s = min((now() - poll_start_s) / POLL_TIME_SHARE, MAX_POLL_INTERVAL_S)
                 async for event in self._build_events(polled_items, token):
                     yield event
@@ -276,7 +284,7 @@ class Watch(Generic[R]):
         self, items: Iterable[str], token: str
     ) -> AsyncGenerator[WatchEvent[R], None]:
         """Yields the items' events, pausing regularly. A watch that matches nothing would otherwise never suspend."""
-        remaining = iter(list(items))
+        remaining = iter(items)
         while batch := list(islice(remaining, ITEMS_PER_SLICE)):
             self._examined_count += len(batch)
             if self._examined_count > ITEMS_PER_SLICE:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import heapq
 from collections import OrderedDict
-from collections.abc import AsyncGenerator, Callable, Hashable, Iterable
+from collections.abc import AsyncGenerator, Callable, Hashable, Iterable, Iterator
+from itertools import groupby, islice
 from typing import Generic, TypeVar
 
 T = TypeVar("T", bound=Hashable)
@@ -12,6 +14,9 @@ Item = TypeVar("Item")
 
 #: Items per event loop iteration. At 2 ms per item, the cost of verifying a certificate chain, a slice takes 0.13 s.
 SLICE_SIZE = 64
+
+#: Slice size for work that handles only names, and reads no records. A slice takes a few milliseconds.
+NAMES_PER_SLICE = 4096
 
 
 async def iter_in_slices(
@@ -22,6 +27,23 @@ async def iter_in_slices(
         yield item
         if count % (slice_size or SLICE_SIZE) == 0:
             await asyncio.sleep(0)
+
+
+async def collect_in_slices(names: Iterable[str]) -> set[str]:
+    """Returns `names` as a set, and lets other tasks run after each slice."""
+    return {name async for name in iter_in_slices(names, NAMES_PER_SLICE)}
+
+
+async def sort_in_slices(names: Iterable[str], after: str = "") -> Iterator[str]:
+    """Returns the distinct names that follow `after`, in order, and lets other tasks run after each slice.
+
+    The sorted slices are merged on demand, so consume the result in slices too.
+    """
+    remaining, sorted_slices = iter(names), list[list[str]]()
+    while batch := list(islice(remaining, NAMES_PER_SLICE)):
+        sorted_slices.append(sorted(name for name in batch if name > after))
+        await asyncio.sleep(0)
+    return (name for name, _ in groupby(heapq.merge(*sorted_slices)))
 
 
 class SlicedScan(Generic[T]):

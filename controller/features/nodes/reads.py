@@ -9,7 +9,7 @@ import json
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import cache
-from itertools import compress
+from itertools import chain, compress
 from typing import Any
 
 import numpy as np
@@ -244,6 +244,7 @@ class NodeReads(ServicePart):
             prepare=view.prepare,
             shared_inputs=inputs,
             include_computed=True,
+            sort_items=True,
         )
         sent_digests: dict[str, int] = {}
         changed_nodes: list[node_pb2.Node] = []
@@ -521,29 +522,22 @@ class _NodeView:
         self._prepared: dict[str, node_pb2.Node | None] = {}
 
     def items(self) -> Iterable[str]:
-        """Returns the sorted names of the nodes that may match. For a resumed watch, these are all current and former
-        nodes of the watched domains.
+        """Returns the nodes that may match, unsorted and possibly repeated. For a resumed watch, these are all current
+        and former nodes of the watched domains.
         """
         nodes = self._replica.nodes
         pending_nodes = nodes.find_pending_subjects()
         if self._is_resumed or pending_nodes is None:
             # Unlike `NodeQuery.domains`, this includes deleted domains.
-            domains = filter(self._query.covers_domain, self._state.authority.records)
-            return sorted(
-                {
-                    subject
-                    for domain in domains
-                    for subject in self._state.iter_subjects(domain, "nodes")
-                }
+            domains = list(filter(self._query.covers_domain, self._state.authority.records))
+            return chain.from_iterable(
+                self._state.iter_subjects(domain, "nodes") for domain in domains
             )
         snapshot = take_node_snapshot(
             self._replica, get_current_freshness(self._replica), self._query.domains()
         )
         rows = np.flatnonzero(self._query.match_rows(snapshot))
-        matching_nodes = (
-            f"nodes/{node_id.decode()}" for node_id in nodes.columns.ids.column(rows).tolist()
-        )
-        return sorted({*matching_nodes, *pending_nodes})
+        return chain(nodes.columns.subjects(rows), pending_nodes)
 
     def touched(self, applied: AppliedCommit) -> Iterator[str]:
         """Yields the current and former nodes of the watched domains whose records or computed values changed."""

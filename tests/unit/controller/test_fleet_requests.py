@@ -9,6 +9,8 @@ from pathlib import Path
 import grpc
 import pytest
 
+from controller.rpc import watches
+from controller.scheduling import sliced_scan
 from controller.sync.bundle import required_content
 from federation.events import aspects
 from federation.events.identifiers import Key
@@ -130,3 +132,32 @@ async def test_bundle_export_reads_nodes_in_slices(
     search = required_content.find_required_content(root.state, ROOT)
 
     assert 0 < await Visits(monkeypatch, root).count_largest_slice(search) <= MAX_VISITED
+
+
+@pytest.mark.parametrize("start", ["current", "stale", "resumed"])
+async def test_node_watch_starts_in_slices(
+    root: Controller, monkeypatch: pytest.MonkeyPatch, start: str
+) -> None:
+    monkeypatch.setattr(sliced_scan, "NAMES_PER_SLICE", SLICE_SIZE)
+    monkeypatch.setattr(watches, "ITEMS_PER_SLICE", SLICE_SIZE)
+    request, nodes = node_pb2.WatchNodesRequest(), root.replica.nodes
+
+    async def read_all_nodes() -> None:
+        stream, node_ids = root.stub.WatchNodes(request), list[str]()
+        while not (reply := await stream.read()).bookmark:
+            node_ids.append(reply.changed.id)
+        stream.cancel()
+        request.resume_token = reply.resume_token
+        assert node_ids == sorted(f"n{number}" for number in range(NODE_COUNT))
+
+    if start == "stale":
+        monkeypatch.setattr(nodes, "refresh_slice", lambda limit: False)
+        nodes.columns.mark_stale(nodes.columns.column("present"))
+    elif start == "resumed":
+        await read_all_nodes()
+        await root.write(
+            Key(ROOT, f"domains/{ROOT}", aspects.SUPPLY_POLICY), aspects.SUPPLY_POLICY.message()
+        )
+        await root.clock.advance(seconds=10)
+
+    assert 0 < await Visits(monkeypatch, root).count_largest_slice(read_all_nodes()) <= MAX_VISITED
