@@ -9,7 +9,8 @@ import contextlib
 import hashlib
 import os
 import shlex
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import Any, TypeVar
 
 from google.protobuf.message import Message
@@ -44,10 +45,11 @@ from controller.replica.node_rules import (
 )
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
-from controller.rpc.paging import paginate_in_slices, parse_page
+from controller.rpc.paging import paginate, parse_page
 from controller.rpc.resources import ResourceMethods
 from controller.rpc.scopes import DomainScope
 from controller.rpc.writes import generate_id
+from controller.scheduling.sliced_scan import iter_in_slices, sort_in_slices
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.sync.pending_grants import PendingGrants, admit_command, find_lost_children
 from federation.errors import AlreadyExists, InvalidField, NotFound, WrongState
@@ -359,26 +361,35 @@ class EnrollmentMethods(_IssuerMethods[enrollment_pb2.Enrollment]):
         self, request: enrollment_pb2.ListEnrollmentsRequest, caller: Caller
     ) -> enrollment_pb2.ListEnrollmentsResponse:
         """Returns a page of enrollments, ordered by name. Evicted enrollments stay evicted."""
+        page, found = parse_page(request), dict[str, enrollment_pb2.Enrollment]()
+        for domain_names in self._iter_names_by_domain(request):
+            sorted_names = await sort_in_slices(domain_names, page.after)
+            async with contextlib.aclosing(iter_in_slices(sorted_names)) as names:
+                async for name in names:
+                    _, domain, subject = name.split("/", 2)
+                    enrollment = self.read(StateScan(self._state), domain, subject)
+                    if enrollment and self.matches(request, enrollment):
+                        found[name] = enrollment
+                    if len(found) > page.size:
+                        return paginate(request, found, found.get)
+        return paginate(request, found, found.get)
 
-        def show(name: str) -> enrollment_pb2.Enrollment | None:
-            _, domain, subject = name.split("/", 2)
-            enrollment = self.read(StateScan(self._state), domain, subject)
-            return enrollment if enrollment and self.matches(request, enrollment) else None
-
-        return await paginate_in_slices(request, self._iter_names(request), show)
-
-    def _iter_names(self, request: enrollment_pb2.ListEnrollmentsRequest) -> Iterator[str]:
-        """Yields the names that a page may contain, in order. Every node has one, so domains are sorted on demand."""
+    def _iter_names_by_domain(
+        self, request: enrollment_pb2.ListEnrollmentsRequest
+    ) -> Iterator[Iterable[str]]:
+        """Yields the unsorted enrollment names of each domain that a page may cover, in the order of the list."""
         scope, after = DomainScope(self._replica, request), parse_page(request).after
         is_pending_only = set(request.stages) == {enrollment_pb2.ENROLLMENT_STAGE_PENDING}
         undecided = self._get_index().list_undecided() if is_pending_only else None
         for prefix, domain in sorted((self.kind.name(each, ""), each) for each in scope.domains()):
             if prefix < after[: len(prefix)] or scope.hides(domain):
                 continue
-            if undecided is None:
-                yield from self.kind.list_names(self._state, [domain])
-            else:
-                yield from sorted(prefix + subject for subject in undecided.get(domain, ()))
+            subjects: Iterable[str] = (
+                self._state.iter_subjects(domain, self.kind.collection)
+                if undecided is None
+                else undecided.get(domain, [])
+            )
+            yield map(partial(self.kind.name, domain), subjects)
 
     async def approve_enrollment(
         self, request: enrollment_pb2.ApproveEnrollmentRequest, caller: Caller

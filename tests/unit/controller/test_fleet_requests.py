@@ -161,3 +161,15 @@ async def test_node_watch_starts_in_slices(
         await root.clock.advance(seconds=10)
 
     assert 0 < await Visits(monkeypatch, root).count_largest_slice(read_all_nodes()) <= MAX_VISITED
+
+
+async def test_enrollments_are_sorted_in_slices(
+    root: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sliced_scan, "NAMES_PER_SLICE", SLICE_SIZE)
+
+    async def list_first_page() -> None:
+        reply = await root.stub.ListEnrollments(enrollment_pb2.ListEnrollmentsRequest(page_size=2))
+        assert [enrollment.node for enrollment in reply.enrollments] == ["n0", "n10"]
+
+    assert 0 < await Visits(monkeypatch, root).count_largest_slice(list_first_page()) <= MAX_VISITED
