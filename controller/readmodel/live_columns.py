@@ -487,16 +487,14 @@ class LiveColumns:
         stale = np.flatnonzero(self.columns.column("stale"))
         return chain([*self._dirty_subjects, *self._partial_updates], self.columns.subjects(stale))
 
-    def outdated_subjects(self) -> list[str] | None:
-        """Like `find_pending_subjects`, but excludes nodes that only need a new drift comparison."""
+    def list_dirty(self) -> list[str] | None:
+        """Returns the nodes for which `is_dirty` is true, or None during the initial load."""
         if self._unread_subjects is not None or not self._started:
             return None
-        self._mark_dirty_domains()
-        stale = self.columns.find_stale_rows(READ, len(self.columns))
-        return [*self._dirty_subjects, *self._partial_updates, *self.columns.subjects(stale)]
+        return [*self._dirty_subjects, *self._partial_updates]
 
     def is_outdated(self, subject: str) -> bool:
-        """Returns whether a node is one of `outdated_subjects`, or has no row."""
+        """Returns whether a node has no row, or its row needs more than a new drift comparison."""
         self._mark_dirty_domains()
         row = self.columns.ids.find_row(subject.partition("/")[2])
         return (

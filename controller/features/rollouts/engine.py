@@ -208,7 +208,7 @@ class Engine:
             read_model.refresh_slice(limit)
             return False
         if self._changed_nodes is None:
-            self._changed_nodes = set(read_model.outdated_subjects() or ())
+            self._changed_nodes = set(read_model.list_dirty() or ())
         read_model.update_now(
             [self._changed_nodes.pop() for _ in range(min(limit, len(self._changed_nodes)))]
         )

@@ -11,6 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from copy import deepcopy
 from functools import partial
+from itertools import chain
 from typing import Final
 
 import numpy as np
@@ -254,17 +255,25 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
 
     def _queue_nodes_with_steps(self) -> ReconcileResult:
         """Queues the nodes that a previous leader or master-of-record was tracking."""
-        if (outdated_nodes := self.replica.nodes.outdated_subjects()) is None:
+        nodes = self.replica.nodes
+        if (dirty_nodes := nodes.list_dirty()) is None:
             return self.commit_interval_s
-        self.queue.scan(partial(self._iter_nodes_with_steps, outdated_nodes))
+        self.queue.scan(
+            partial(self._iter_nodes_with_steps, dirty_nodes, has_stale_rows=nodes.has_stale_rows())
+        )
         return None
 
-    def _iter_nodes_with_steps(self, outdated_nodes: list[str]) -> Iterator[str | None]:
-        """Yields the nodes with active rollout steps, then the nodes with outdated read model rows. Yields None
-        to let the queue pause.
+    def _iter_nodes_with_steps(
+        self, dirty_nodes: list[str], *, has_stale_rows: bool
+    ) -> Iterator[str | None]:
+        """Yields the nodes whose rows show active steps, or may fail to show them. Yields None to let the queue pause.
+
+        A stale row still shows its node's steps, unless a change of authority has selected another of several
+        concurrent values or placements.
         """
-        columns = self.replica.nodes.columns
-        for domain in list(filter(self._engine.roles.tracks_steps, self.state.authority.records)):
+        columns, table = self.replica.nodes.columns, self.state.table
+        tracks_steps = self._engine.roles.tracks_steps
+        for domain in list(filter(tracks_steps, self.state.authority.records)):
             rows = np.flatnonzero(columns.in_domains({domain}))
             codes = columns.column("steps", rows)
             for code in np.unique(codes).tolist():
@@ -273,7 +282,11 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
                 ):
                     yield from columns.subjects(rows[codes == code])
                 yield None
-        yield from outdated_nodes
+            if has_stale_rows:
+                yield from list(table.iter_concurrent_nodes(domain))
+            yield None
+        for subject in chain(dirty_nodes, table.shared_nodes if has_stale_rows else ()):
+            yield subject if any(map(tracks_steps, table.find_domains(subject))) else None
 
     def _review_tracked_nodes(self) -> None:
         """After a policy or job has changed, queues nodes with unfinished steps and stops tracking finished nodes."""

@@ -606,3 +606,23 @@ async def test_an_invalid_strategy_is_rejected(
         grpc.StatusCode.INVALID_ARGUMENT,
         f"spec.strategy.{field}",
     )
+
+
+async def test_new_leader_finds_active_steps_without_reading_every_stale_row(
+    controller: Controller,
+) -> None:
+    await add_nodes(controller, "n1", "n2", "n3")
+    await start(controller, max_unavailable=1)
+    await controller.clock.advance(seconds=10)
+    nodes = controller.replica.nodes
+
+    with (
+        patch.object(nodes, "refresh_slice", return_value=False),
+        patch.object(RolloutReconciler, "_reconcile_run", return_value=None),
+        patch.object(RolloutReconciler, "_reconcile_node", return_value=None) as reconcile_node,
+    ):
+        nodes.columns.mark_stale(nodes.columns.column("present"))
+        await controller.log.leases[-1].release()
+        await controller.clock.advance(seconds=30)
+
+    assert {call.args[0] for call in reconcile_node.call_args_list} == {"nodes/n1"}
