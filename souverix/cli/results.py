@@ -59,6 +59,8 @@ def compared_status_cell(node: Node, status: Text) -> Cell:
     """
     if status.plain in (EMPTY_CELL, "UNKNOWN") or not node.HasField("last_known_time"):
         return status
+    if node.drift.HasField("gauge_time"):
+        return f"{status.plain} (gauges {age(node.drift, 'gauge_time')} old)"
     return f"{status.plain} (report {age(node, 'last_known_time')} old)"
 
 

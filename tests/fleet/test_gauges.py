@@ -11,6 +11,7 @@ import pytest
 
 from souverix.node.settings import DEFAULT_REPORT_INTERVAL_S
 from souverix.v1.drift_pb2 import DRIFT_STATE_DRIFTING
+from souverix.v1.node_pb2 import NODE_VIEW_BASIC, NODE_VIEW_FULL, ListNodesRequest
 from tests.fleet.applications import INSPECT_INTERVAL_S, Application, Applications, limit_load
 from tests.fleet.console import console_page
 from tests.fleet.fleet import Controller, Fleet
@@ -120,6 +121,37 @@ def test_new_limits_crossings_and_state_changes_go_upstream_at_once(
     site.app.is_healthy = False
     site.set_load(7)
     assert get_load(root) == 7
+
+
+def test_a_limit_that_the_zone_has_not_received_is_met_only_as_of_the_gauge_time(
+    fleet: Fleet, site: Site
+) -> None:
+    root = fleet.root
+    fleet.advance(seconds=120)
+    fleet.partition(site.zone)
+    fleet.advance(seconds=60)
+    assert not root.node("edge").drift.HasField("gauge_time")
+
+    limit_load(root, 1)  # Only the held load violates this limit.
+
+    node = root.node("edge")
+    assert node.last_known_time.seconds - node.gauge_time.seconds >= 120
+    assert node.drift.gauge_time == node.gauge_time
+    for view in (NODE_VIEW_BASIC, NODE_VIEW_FULL):
+        [listed_node] = root.api.ListNodes(ListNodesRequest(view=view)).nodes
+        assert listed_node.drift.gauge_time == node.gauge_time
+    for command in ("get nodes", "describe node edge", "get drift zone", "get compliance zone"):
+        assert re.search(r"(IN_SPEC|COMPLIANT) \(gauges 3m old\)", root.ctl(command).out), command
+    for path in ("/domains/zone/nodes", "/nodes/edge"):
+        assert re.search(r"in spec \(gauges .*3 ?m.* old\)", console_page(fleet, path).text), path
+    assert root.node_ids("drift.state = UNKNOWN AND compliance = UNKNOWN") == ["edge"]
+
+    fleet.heal(site.zone)
+    fleet.advance(seconds=60)
+
+    drift = root.node("edge").drift
+    assert drift.state == DRIFT_STATE_DRIFTING
+    assert not drift.HasField("gauge_time")
 
 
 def test_filters_in_the_zone_use_the_held_battery_charge(fleet: Fleet, site: Site) -> None:

@@ -14,7 +14,7 @@ from controller.fleet.twin.component_views import (
 from controller.fleet.twin.connectivity import fill_current_mode
 from controller.fleet.twin.field_masks import apply_read_mask_in_place
 from controller.fleet.twin.freshness import Freshness
-from controller.fleet.twin.last_known import fill_last_known_time
+from controller.fleet.twin.last_known import fill_last_known_time, is_report_current
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.node_summary import NodeSummary
 from souverix.v1 import node_pb2
@@ -24,7 +24,7 @@ from souverix.v1 import node_pb2
 BASIC_FIELDS = FieldMask(
     paths=[
         *("name", "id", "domain", "as_of_time", "unconfirmed", "conflicted_aspects"),
-        *("spec.kind", "lifecycle.phase", "drift.state", "drift.score"),
+        *("spec.kind", "lifecycle.phase", "drift.state", "drift.score", "drift.gauge_time"),
         *("actual_state.reported_version", "actual_state.runtime.health", "last_known_time"),
         "effective_desired_state.desired_state.target_version",
         "effective_desired_state.desired_state.components",
@@ -54,6 +54,16 @@ def _fill_reported_versions(actual: node_pb2.ActualState, versions: ComponentVer
             actual.components.add(name=name, version=version)
 
 
+def can_fill_basic_view(summary: NodeSummary, freshness: Freshness) -> bool:
+    """Returns whether a node's summary has all its `BASIC_FIELDS`. Summaries lack conflicts and the gauge time."""
+    needs_gauge_time = (
+        summary.has_limits
+        and summary.report_ms != NEVER
+        and not is_report_current(summary.unchanged_until_ms, summary.domain, freshness)
+    )
+    return not (summary.conflicted or needs_gauge_time)
+
+
 def fill_basic_view(
     node: node_pb2.Node, node_id: str, summary: NodeSummary, freshness: Freshness
 ) -> None:
@@ -61,8 +71,8 @@ def fill_basic_view(
 
     Args:
         node: The empty message to fill.
-        node_id: The ID of the node, which must have no conflicts.
-        summary: The node's summary, which must be up to date.
+        node_id: The ID of the node.
+        summary: The node's summary, which must be up to date and satisfy `can_fill_basic_view`.
         freshness: How current this controller's data about each domain is.
     """
     node.name, node.id, node.domain = f"nodes/{node_id}", node_id, summary.domain

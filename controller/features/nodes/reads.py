@@ -17,7 +17,11 @@ import numpy as np
 from controller.auth.authorizer import DomainVisibility
 from controller.auth.caller import Caller
 from controller.auth.methods import method_for_request
-from controller.features.nodes.basic_view import fill_basic_view, reduce_to_basic_view
+from controller.features.nodes.basic_view import (
+    can_fill_basic_view,
+    fill_basic_view,
+    reduce_to_basic_view,
+)
 from controller.features.nodes.causes import sources_by_path
 from controller.features.nodes.clusters import ClusterMembers, find_cluster_members
 from controller.features.nodes.watched_reachability import WatchedReachability
@@ -62,6 +66,7 @@ from controller.fleet.twin.drift_delays import explain_delays
 from controller.fleet.twin.field_masks import apply_read_mask, apply_read_mask_in_place, check_mask
 from controller.fleet.twin.fields import parse_resource_id
 from controller.fleet.twin.freshness import Freshness
+from controller.fleet.twin.last_known import fill_drift_gauge_time
 from controller.fleet.twin.node import (
     HISTORY_ASPECTS,
     LocatedNode,
@@ -354,6 +359,7 @@ def build_full_node(
         until_ms = get_reported_until_ms(node, drift.report_ms or 0, freshness)
         until_ms = freshness.confirmed_ms(node.domain, until_ms)
         node.drift.CopyFrom(drift.to_message(details=True, until_ms=until_ms))
+        fill_drift_gauge_time(node, has_limits=drift.has_limits)
         node.drift.delays.extend(explain_delays(drift))
         pending_updates(drift).fill(node)
     fill_last_known_good(node, ACTUAL_STATE.read(state_view, node.domain, subject), supply_policy)
@@ -424,6 +430,7 @@ class NodeQuery(NodeSelector):
                 name for bit, name in enumerate(UNKNOWN_FIELDS) if summary.drift_unknown >> bit & 1
             )
         set_time(drift.last_evaluated_time, freshness.now_ms)
+        fill_drift_gauge_time(node, has_limits=summary.has_limits)
         if summary.unchanged_until_ms != NEVER:
             until_ms = synced_ms(summary.unchanged_until_ms, summary.domain, freshness)
             until_ms = freshness.confirmed_ms(summary.domain, until_ms)
@@ -454,7 +461,7 @@ class _NodePage:
         """Builds the response. `snapshot` must be derived from `state_view`.
 
         `is_outdated` selects the nodes whose read model rows are stale. If it is given, the BASIC view of all other
-        nodes is built directly from the read model.
+        nodes is built directly from the read model where possible.
         """
         match_mask = self._query.match_rows(snapshot)
         rows = next_rows(
@@ -478,7 +485,11 @@ class _NodePage:
             # Skip nodes that were deleted after the row was read.
             if summary is None:
                 continue
-            if is_outdated is not None and not is_outdated(subject) and not summary.conflicted:
+            if (
+                is_outdated is not None
+                and not is_outdated(subject)
+                and can_fill_basic_view(summary, freshness)
+            ):
                 node = reply.nodes.add()
                 fill_basic_view(node, node_id, summary, freshness)
             elif (location := find_node(state_view, subject)) is not None:

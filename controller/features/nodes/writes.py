@@ -21,6 +21,7 @@ from controller.fleet.twin.fields import (
     check_text,
     parse_resource_id,
 )
+from controller.fleet.twin.last_known import fill_drift_gauge_time
 from controller.fleet.twin.node import LocatedNode, compute_node_etag, fill_node, find_node
 from controller.replica.node_rules import (
     check_etag,
@@ -310,6 +311,7 @@ async def write_node(
             until_ms = get_reported_until_ms(reply.node, drift.report_ms or 0, freshness)
             until_ms = freshness.confirmed_ms(reply.node.domain, until_ms)
             reply.node.drift.CopyFrom(drift.to_message(details=True, until_ms=until_ms))
+            fill_drift_gauge_time(reply.node, has_limits=drift.has_limits)
 
     return await write(
         replica,

@@ -45,3 +45,16 @@ def fill_last_known_time(node: node_pb2.Node, until_ms: int, freshness: Freshnes
     """Labels a node's report as last known unless it is current. `until_ms` comes from `unchanged_until_ms`."""
     if not is_report_current(until_ms, node.domain, freshness):
         set_time(node.last_known_time, synced_ms(until_ms, node.domain, freshness))
+
+
+def fill_drift_gauge_time(node: node_pb2.Node, *, has_limits: bool) -> None:
+    """Dates a composed node's last known drift by its gauges, if any value limit applies to the node.
+
+    A zone holds back the gauges that cross none of the limits that it knows. Its silence until `last_known_time` thus
+    says nothing about a limit that it had not received. Timestamps cannot show which limits those are: for example, a
+    week-old limit can still be in a bundle that is on its way.
+    """
+    if has_limits and node.HasField("last_known_time"):
+        gauge_ms = node.gauge_time.ToMilliseconds()
+        if gauge_ms < node.last_known_time.ToMilliseconds():
+            set_time(node.drift.gauge_time, gauge_ms)

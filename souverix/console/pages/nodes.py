@@ -28,7 +28,9 @@ COLUMNS: Columns = {
         enum_label(node.actual_state.runtime, "health") or "unknown"
     ),
     "Last reported drift": lambda node: enum_label(node.drift, "state") or "unknown",
-    "As of": lambda node: node.drift.last_sync_time,
+    "As of": lambda node: (
+        node.drift.gauge_time if node.drift.HasField("gauge_time") else node.drift.last_sync_time
+    ),
     "Labels": lambda node: ", ".join(map("=".join, sorted(node.spec.labels.items()))),
     "Tags": lambda node: ", ".join(node.spec.tags),
 }

@@ -16,6 +16,7 @@ from controller.fleet.twin.component_views import fill_target_versions, target_v
 from controller.fleet.twin.connectivity import get_reported_until_ms
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.freshness import Freshness
+from controller.fleet.twin.last_known import fill_drift_gauge_time
 from controller.fleet.twin.node import compose_node, find_node
 from federation.events.aspects import (
     ACTUAL_STATE,
@@ -285,6 +286,7 @@ def twins(state: FederationState, now_ms: int, unknown: dict[str, int]) -> dict[
             drift = analyzer.compute_drift(at)
             until_ms = get_reported_until_ms(node, drift.report_ms or 0, freshness)
             node.drift.CopyFrom(drift.to_message(details=True, until_ms=until_ms))
+            fill_drift_gauge_time(node, has_limits=drift.has_limits)
             effective = effective_state(state, at.placement.domain, subject)
             node.effective_desired_state.desired_state.CopyFrom(effective.desired)
             versions = target_versions(

@@ -11,7 +11,11 @@ from google.protobuf.json_format import MessageToDict
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.features.nodes.basic_view import fill_basic_view, reduce_to_basic_view
+from controller.features.nodes.basic_view import (
+    can_fill_basic_view,
+    fill_basic_view,
+    reduce_to_basic_view,
+)
 from controller.fleet.state_view import timestamp
 from controller.readmodel.live_columns import LiveColumns
 from federation.events.aspects import ACTUAL_STATE, LINK_STATE
@@ -76,11 +80,12 @@ def test_basic_view_has_the_same_values_and_table_as_the_full_view(
     whole = twins(follower.state, now_ms, unknown)
     summaries = contents(follower.live.columns)
     assert summaries.keys() == whole.keys()
+    freshness = CutOff(follower.state, now_ms, unknown)
     for node_id, summary in summaries.items():
         assert summary is not None
-        if not summary.conflicted:
+        if can_fill_basic_view(summary, freshness):
             basic = node_pb2.Node()
-            fill_basic_view(basic, node_id, summary, CutOff(follower.state, now_ms, unknown))
+            fill_basic_view(basic, node_id, summary, freshness)
             assert [values(MessageToDict(basic))] == basic_values([whole[node_id]])
             assert format_row(TABLE, basic) == format_row(TABLE, whole[node_id])
 
