@@ -8,7 +8,7 @@ from federation.events.aspects import ACTUAL_STATE
 from federation.events.codec import Write
 from federation.rules.packed_columns import Columns, unpack_columns
 from federation.state.applied import AppliedCommit
-from federation.state.commands import Gap, ListedRow, RowKey, format_row_key, get_issue_timestamp
+from federation.state.commands import Gap, ListedRow, RowKey, format_row_key
 from federation.state.digests import Section
 from federation.state.state import FederationState
 from federation.state.table import Aspects
@@ -93,14 +93,12 @@ class MemoryStore:
             min((other for other in self.commands if other > key), default=None),
         )
 
-    def scan_commands(self, group: str) -> Iterator[ListedRow]:
+    def scan_commands(self, group: str, start: str) -> Iterator[ListedRow]:
         """See `SavedCommands.scan_commands`."""
         prefix = format_row_key(group)
-        for key in sorted(key for key in self.commands if key.startswith(prefix)):
-            yield key.removeprefix(prefix), get_issue_timestamp(self.commands[key])
-        for key, balance in sorted(self.balances.items()):
-            if balance and key.startswith(prefix):
-                yield key.removeprefix(prefix), balance
+        for key in sorted({*self.commands, *filter(self.balances.get, self.balances)}):
+            if key.startswith(prefix) and key >= prefix + start:
+                yield key.removeprefix(prefix), self.balances.get(key)
 
     def load_page(self, name: str) -> Columns:
         """See `PageLoader`."""

@@ -23,7 +23,6 @@ from controller.auth.methods import METHODS, OPEN_SERVICES, READ_INPUTS
 from controller.auth.scope import ScopeRule, affected_domains, find_listed_node_domain
 from controller.errors.exceptions import ServiceError
 from controller.eventlog.errors import LogError
-from controller.fleet.commands.messages import get_command_subject, list_command_ids
 from controller.fleet.revisions.sites import find_site, list_connected_subtree
 from controller.fleet.state_view import get_subject_domains
 from controller.fleet.twin.freshness import Freshness
@@ -235,12 +234,11 @@ class ReadFreshnessChecker:
             )
             domains |= set(filter(can_read, set().union(*subtrees)))
         if inputs.command_targets:
-            domains |= {
-                domain
-                for _, command_id in list_command_ids(state, domains.__contains__)
-                for domain in get_subject_domains(state, get_command_subject(command_id))
-                if can_read(domain)
-            }
+            commands = state.table.commands
+            if others := set(filter(can_read, commands.list_domains())) - domains:
+                subjects = {name for domain in domains for name in commands.iter_commands(domain)}
+                for subject in subjects:
+                    domains |= others.intersection(commands.find_domains(subject))
         return domains
 
     def _check_domains(

@@ -9,6 +9,7 @@ node n1 in the domain zone has these rows:
     deliveries zone         commands/c7/n1   the delivery
     domains                 zone
     domains commands/c7     zone
+    issued zone             POSITION         (see `CommandTable.iter_newest`)
     unfinished zone         commands/c7      the command's balance (see `command_progress`)
     unsuccessful zone       commands/c7/n1   (exists if the delivery has ever had an unsuccessful state)
 
@@ -19,10 +20,10 @@ store has saved it, or permanently without a store.
 from __future__ import annotations
 
 import heapq
+import re
 from collections import OrderedDict
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from itertools import groupby
-from operator import itemgetter
 from typing import Final, NamedTuple, Protocol
 
 from federation.events.aspects import COMMAND
@@ -45,12 +46,14 @@ MAX_CACHED_BYTES = 64 * 1024 * 1024
 #: Approximate memory usage of a decoded write, in addition to its event.
 WRITE_OVERHEAD_BYTES: Final = 1024
 
+_MAX_TIMESTAMP: Final = 2**64 - 1
+
 _Values = dict[Aspect, Siblings]
 
 #: See `format_row_key`.
 RowKey = str
 
-#: A row's name and its number, which is its balance or its `get_issue_timestamp`.
+#: A row's name and its balance, if it has one.
 ListedRow = tuple[str, int | None]
 
 
@@ -81,8 +84,8 @@ class SavedCommands(Protocol):
     def load_command(self, key: RowKey) -> _Values | Gap:
         """Returns a row's value, or the gap around `key` if there is no such row."""
 
-    def scan_commands(self, group: str) -> Iterator[ListedRow]:
-        """Yields a group's rows in name order. Rows that are saved during the scan may be omitted."""
+    def scan_commands(self, group: str, start: str) -> Iterator[ListedRow]:
+        """Yields a group's rows in name order, from `start` on. Rows that are saved during the scan may be omitted."""
 
 
 class CommandTable:
@@ -121,9 +124,9 @@ class CommandTable:
         if subject not in rows:
             rows[subject] = dict(self.get_aspects(domain, subject))
             if not rows[subject]:
-                self._unsaved.setdefault("domains", {})[domain] = {}
+                self._add_name("domains", domain)
                 if not _is_delivery(subject):
-                    self._unsaved.setdefault(f"domains {subject}", {})[domain] = {}
+                    self._add_name(f"domains {subject}", domain)
         self._unindexed.setdefault((domain, subject), dict(rows[subject]))
         return rows[subject]
 
@@ -134,17 +137,26 @@ class CommandTable:
             after = self.get_aspects(domain, subject)
             if _is_delivery(subject):
                 self._index_delivery(domain, subject, collect_states(before), collect_states(after))
-            elif nodes := collect_targets(before) ^ collect_targets(after):
-                self._toggle_nodes(domain, subject, nodes)
+            else:
+                self._index_command(domain, subject, before, after)
+
+    def _index_command(self, domain: str, subject: str, before: _Values, after: _Values) -> None:
+        for position in _list_positions(subject, after):
+            self._add_name(f"issued {domain}", position)
+        if nodes := collect_targets(before) ^ collect_targets(after):
+            self._toggle_nodes(domain, subject, nodes)
 
     def _index_delivery(
         self, domain: str, subject: str, old_states: set[int], new_states: set[int]
     ) -> None:
         if not UNSUCCESSFUL_STATES.isdisjoint(new_states):
-            self._unsaved.setdefault(f"unsuccessful {domain}", {})[subject] = {}
+            self._add_name(f"unsuccessful {domain}", subject)
         if is_finished(old_states) != is_finished(new_states):
             _, command_id, node = subject.split("/", 2)
             self._toggle_nodes(domain, COMMAND_PREFIX + command_id, {node})
+
+    def _add_name(self, group: str, name: str) -> None:
+        self._unsaved.setdefault(group, {})[name] = {}
 
     def _toggle_nodes(self, domain: str, subject: str, nodes: set[str]) -> None:
         balances = self._load_balances(domain)
@@ -154,7 +166,7 @@ class CommandTable:
 
     def _load_balances(self, domain: str) -> dict[str, int]:
         if domain not in self._balances:
-            rows = self._scan(f"unfinished {domain}")
+            rows = self._scan_saved(f"unfinished {domain}")
             self._balances[domain] = {subject: balance for subject, balance in rows if balance}
         return self._balances[domain]
 
@@ -192,22 +204,40 @@ class CommandTable:
         yield from self.iter_commands(domain)
         yield from self.iter_deliveries(domain)
 
-    def iter_issued(self, domain: str) -> Iterator[tuple[int, str]]:
-        """Yields the HLC timestamp and the ID of each of a domain's commands, without loading the commands."""
-        for subject, timestamp in self._scan(f"commands {domain}"):
-            if timestamp is not None:
-                yield timestamp, subject.removeprefix(COMMAND_PREFIX)
+    def iter_newest(self, in_scope: Callable[[str], bool], after: str = "") -> Iterator[str]:
+        """Yields the position of each command in the selected domains, newest first, starting behind `after`.
 
-    def _iter_names(self, group: str) -> Iterator[str]:
-        return (name for name, _ in self._scan(group))
+        A position is "{inverted timestamp}/{command ID}". A command has a record in each of its domains, and is listed
+        at the position of the newest one.
+        """
+        # `after` comes from a client, so only its leading digits reach the store.
+        start, seen = re.split("[^0-9]", after)[0], set[str]()
+        domains = set(filter(in_scope, self.list_domains()))
+        scans = [self._iter_names(f"issued {domain}", start) for domain in domains]
+        for position in heapq.merge(*scans):
+            subject = COMMAND_PREFIX + position.partition("/")[2]
+            if subject in seen:
+                continue
+            current = [
+                each
+                for domain in domains.intersection(self.find_domains(subject))
+                for each in _list_positions(subject, self.get_aspects(domain, subject))
+            ]
+            if position in current:  # Otherwise, the record has been superseded.
+                seen.add(subject)
+                if min(current) > after:
+                    yield position
 
-    def _scan(self, group: str) -> Iterator[ListedRow]:
-        changed = {**self._saving.get(group, {}), **self._unsaved.get(group, {})}
-        changed_rows = ((name, get_issue_timestamp(changed[name])) for name in sorted(changed))
-        saved_rows = self._store.scan_commands(group) if self._store is not None else iter(())
-        # The merge is stable, so a changed row precedes its saved version.
-        rows = heapq.merge(changed_rows, saved_rows, key=itemgetter(0))
-        return (next(versions) for _, versions in groupby(rows, itemgetter(0)))
+    def _iter_names(self, group: str, start: str = "") -> Iterator[str]:
+        changed = {*self._saving.get(group, {}), *self._unsaved.get(group, {})}
+        names = heapq.merge(
+            sorted(name for name in changed if name >= start),
+            (name for name, _ in self._scan_saved(group, start)),
+        )
+        return (name for name, _ in groupby(names))
+
+    def _scan_saved(self, group: str, start: str = "") -> Iterator[ListedRow]:
+        return self._store.scan_commands(group, start) if self._store is not None else iter(())
 
     # Persistence.
 
@@ -250,9 +280,17 @@ def format_row_key(group: str, name: str = "") -> RowKey:
     return f"{len(group)} {group} {name}"
 
 
-def get_issue_timestamp(aspects: _Values) -> int | None:
-    """Returns the HLC timestamp of the latest command record among a row's values, or None if there is none."""
-    return max((write.stamp for write in aspects.get(COMMAND, ())), default=None)
+def _format_numbered(number: int, name: str = "") -> str:
+    """Returns a row name that sorts by an unsigned 64-bit number."""
+    return f"{number:020d}/{name}"
+
+
+def _list_positions(subject: str, aspects: _Values) -> list[str]:
+    command_id = subject.removeprefix(COMMAND_PREFIX)
+    return [
+        _format_numbered(_MAX_TIMESTAMP - write.stamp, command_id)
+        for write in aspects.get(COMMAND, ())
+    ]
 
 
 def _is_delivery(subject: str) -> bool:

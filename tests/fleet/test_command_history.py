@@ -1,13 +1,19 @@
-"""Finished commands must not slow down a controller's start."""
+"""Finished commands must not slow down a controller's start or its reads."""
 
 from __future__ import annotations
+
+from collections.abc import Iterator
 
 import pytest
 
 from controller.readmodel.store.command_rows import StoredCommandRows
-from federation.state.commands import Gap, RowKey
-from souverix.v1.command_pb2 import GetCommandRequest
+from federation.state.commands import Gap, ListedRow, RowKey
+from souverix.v1.command_pb2 import GetCommandRequest, ListCommandsRequest
 from tests.fleet.fleet import Fleet
+
+
+def ping(fleet: Fleet, nodes: str) -> str:
+    return str(fleet.root.ctl(f"command ping {nodes} -o json").json["command"]["id"])
 
 
 def test_a_new_leader_reads_only_unfinished_commands(
@@ -33,3 +39,30 @@ def test_a_new_leader_reads_only_unfinished_commands(
     assert root.api.GetCommand(GetCommandRequest(name=unfinished)).command.deliveries.succeeded == 1
     assert reads
     assert [key for key in reads if unfinished not in key] == []
+
+
+def test_a_page_reads_only_nearby_commands(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    root = fleet.root
+    fleet.add_node("n1")
+    fleet.add_node("n2", fleet.add_controller("zone"))
+    fleet.advance(seconds=3)
+    newest_first = [ping(fleet, "n1 n2") for _ in range(10)][::-1]
+    fleet.advance(seconds=3)
+    root.restart()
+    scan, names = StoredCommandRows.scan, list[str]()
+
+    def record_scan(rows: StoredCommandRows, *arguments: str) -> Iterator[ListedRow]:
+        for row in scan(rows, *arguments):
+            names.append(row[0])
+            yield row
+
+    monkeypatch.setattr(StoredCommandRows, "scan", record_scan)
+    request = ListCommandsRequest(page_size=1)
+    for expected in newest_first:
+        names.clear()
+        reply = root.api.ListCommands(request)
+        request.page_token = reply.next_page_token
+
+        assert [command.id for command in reply.commands] == [expected]
+        assert 0 < sum(command in " ".join(names) for command in newest_first) <= 4
+    assert not request.page_token

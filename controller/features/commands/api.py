@@ -24,7 +24,6 @@ from controller.fleet.commands.messages import (
     get_delivery_key,
     get_delivery_state,
     iter_command_facts,
-    list_command_ids,
     list_targets,
 )
 from controller.fleet.commands.targets import resolve_targets
@@ -37,7 +36,7 @@ from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext, audit_override, require_same_request
 from controller.rpc.audited_calls import ReadAudit
 from controller.rpc.missed_writes import MissedWrites
-from controller.rpc.paging import paginate, paginate_in_slices
+from controller.rpc.paging import paginate, paginate_in_slices, parse_page
 from controller.rpc.rules.freeze_checks import OVERRIDING_ROLE
 from controller.rpc.scopes import DomainScope, domain_filter
 from controller.rpc.services import ServicePart
@@ -51,9 +50,6 @@ from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import command_pb2
-
-#: The highest possible HLC timestamp. Subtracting a timestamp from it gives a newest-first sort key.
-MAX_TIMESTAMP = 2**64 - 1
 
 #: Sort rank of each delivery state for `failures_first`. Unlisted states are failures and have rank 0.
 _FAILURES_FIRST_RANKS = {
@@ -248,10 +244,7 @@ class CommandService(ServicePart):
     ) -> command_pb2.ListCommandsResponse:
         """Returns a page of commands, newest first."""
         in_scope = domain_filter(self._replica, request)
-        sort_keys = (
-            f"{MAX_TIMESTAMP - hlc_timestamp:020d}/{command_id}"
-            for hlc_timestamp, command_id in list_command_ids(self._state, in_scope)
-        )
+        sort_keys = self._state.table.commands.iter_newest(in_scope, parse_page(request).after)
         is_visible = self._replica.authorizer.build_visibility_predicate(caller)
         reply: command_pb2.ListCommandsResponse = await paginate_in_slices(
             request,

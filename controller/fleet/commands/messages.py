@@ -19,7 +19,6 @@ from controller.fleet.commands.delivery import (
 )
 from controller.fleet.state_view import (
     StateView,
-    committed_state,
     get_subject_domains,
     is_retired,
     optional_ms,
@@ -346,21 +345,6 @@ def build_command_view(
         view.cancel_principal = first_cancel.principal
         view.cancel_time.CopyFrom(timestamp(hlc_to_ms(first_cancel.stamp)))
     return view
-
-
-def list_command_ids(
-    state_view: StateView, domain_filter: Callable[[str], bool]
-) -> list[tuple[int, str]]:
-    """Returns the (timestamp, ID) of every command with targets in a domain that passes the filter, newest first."""
-    commands = committed_state(state_view).table.commands
-    latest_timestamps: dict[str, int] = {}
-    for domain in filter(domain_filter, commands.list_domains()):
-        for issued, command_id in commands.iter_issued(domain):
-            latest_timestamps[command_id] = max(latest_timestamps.get(command_id, 0), issued)
-    return sorted(
-        ((timestamp, command_id) for command_id, timestamp in latest_timestamps.items()),
-        reverse=True,
-    )
 
 
 def _compute_etag(state_view: StateView, keys: Iterable[Key]) -> str:

@@ -24,7 +24,6 @@ from federation.state.commands import (
     ListedRow,
     RowKey,
     format_row_key,
-    get_issue_timestamp,
 )
 from federation.state.table import Aspects
 from federation.storage.stored_writes import pack_aspects
@@ -78,9 +77,8 @@ class StoredCommandRows:
             raise CorruptStore("table commands is out of order")
         return gap
 
-    def scan(self, group: str) -> Iterator[ListedRow]:
-        """Yields a group's rows in name order."""
-        start = ""
+    def scan(self, group: str, start: str) -> Iterator[ListedRow]:
+        """Yields a group's rows in name order, from the name `start` on."""
         while len(page := self._read_names(group, start)) > SCAN_PAGE_ROWS:
             start, _ = page.pop()
             yield from page
@@ -106,7 +104,7 @@ class StoredCommandRows:
         write_rows(
             _PUT,
             (
-                self._encode(format_row_key(group, name), get_issue_timestamp(aspects), aspects)
+                self._encode(format_row_key(group, name), None, aspects)
                 for group, rows in changes.values.items()
                 for name, aspects in rows.items()
             ),

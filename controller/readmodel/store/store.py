@@ -342,10 +342,10 @@ class Store:
         except CORRUPTION_ERRORS as error:
             raise self._mark_corrupt(error) from error
 
-    def scan_commands(self, group: str) -> Iterator[ListedRow]:
+    def scan_commands(self, group: str, start: str) -> Iterator[ListedRow]:
         """See `SavedCommands.scan_commands`. Raises `StoreFileCorrupt`."""
         try:
-            yield from self._file.commands.scan(group)
+            yield from self._file.commands.scan(group, start)
         except CORRUPTION_ERRORS as error:
             raise self._mark_corrupt(error) from error
 

@@ -70,11 +70,15 @@ async def run_history(path: Path, steps: list[tuple[list[str], str]]) -> None:
             for subject in (*subjects, *SUBJECTS):
                 assert table.peek(ROOT, subject) == replayed.table.peek(ROOT, subject)
             assert sorted(table.commands.iter_subjects(ROOT)) == sorted(written)
-            assert list(table.commands.iter_issued(ROOT)) == [
-                (record.stamp, record.body().command_id)
+            issued = sorted(
+                (-record.stamp, record.body().command_id)
                 for subject in COMMANDS
                 for record in replayed.table.peek(ROOT, subject).get(COMMAND, ())
-            ]
+            )
+            positions = list(table.commands.iter_newest(bool))
+            assert [each.partition("/")[2] for each in positions] == [name for _, name in issued]
+            for count, position in enumerate(positions, 1):
+                assert list(table.commands.iter_newest(bool, position)) == positions[count:]
             assert contents(replica.state) == contents(replayed)
         await replica.store.scrub()
     finally:
@@ -161,6 +165,14 @@ async def test_damaged_key_never_hides_a_row(path: Path, log: Log, first_byte: b
         with pytest.raises(StoreFileCorrupt):
             await replica.store.scrub()
         await replica.store.close()
+
+
+async def test_forged_list_position_does_not_reach_the_store(opened: Opened, log: Log) -> None:
+    write(log, *COMMANDS)
+    opened.follow()
+    await wait_until_saved(opened)
+
+    assert len(list(opened.state.table.commands.iter_newest(bool, "0\ud800"))) == len(COMMANDS)
 
 
 async def test_lost_row_is_found_at_startup(path: Path, log: Log) -> None:
