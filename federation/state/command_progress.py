@@ -20,6 +20,7 @@ from hashlib import blake2b
 from typing import Final
 
 from federation.events.aspects import COMMAND, DELIVERY
+from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Aspect
 from federation.events.merge import Siblings
 from souverix.v1 import command_pb2
@@ -47,6 +48,14 @@ def collect_targets(command: Mapping[Aspect, Siblings]) -> set[str]:
 def collect_states(delivery: Mapping[Aspect, Siblings]) -> set[int]:
     """Returns the states of a delivery's concurrent records."""
     return {write.unchecked_body().state for write in delivery.get(DELIVERY, ())}
+
+
+def get_latest_update_ms(delivery: Mapping[Aspect, Siblings]) -> int:
+    """Returns the latest time that a delivery's records state or were written at. There must be a record."""
+    return max(
+        max(write.unchecked_body().update_time.seconds * 1000, hlc_to_ms(write.stamp))
+        for write in delivery[DELIVERY]
+    )
 
 
 def is_finished(states: Set[int]) -> bool:

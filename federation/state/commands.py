@@ -9,9 +9,10 @@ node n1 in the domain zone has these rows:
     deliveries zone         commands/c7/n1   the delivery
     domains                 zone
     domains commands/c7     zone
+    failures zone           HOUR/commands/c7 (exists if a delivery became unsuccessful in that hour)
     issued zone             POSITION         (see `CommandTable.iter_newest`)
     unfinished zone         commands/c7      the command's balance (see `command_progress`)
-    unsuccessful zone       commands/c7/n1   (exists if the delivery has ever had an unsuccessful state)
+    unsuccessful zone c7    n1               (exists if the delivery has ever had an unsuccessful state)
 
 A balance is deleted when it reaches zero, and other rows are never deleted. A changed row stays in memory until the
 store has saved it, or permanently without a store.
@@ -33,6 +34,7 @@ from federation.state.command_progress import (
     UNSUCCESSFUL_STATES,
     collect_states,
     collect_targets,
+    get_latest_update_ms,
     hash_nodes,
     is_finished,
 )
@@ -47,6 +49,7 @@ MAX_CACHED_BYTES = 64 * 1024 * 1024
 WRITE_OVERHEAD_BYTES: Final = 1024
 
 _MAX_TIMESTAMP: Final = 2**64 - 1
+_HOUR_MS: Final = 3_600_000
 
 _Values = dict[Aspect, Siblings]
 
@@ -136,7 +139,7 @@ class CommandTable:
             (domain, subject), before = self._unindexed.popitem()
             after = self.get_aspects(domain, subject)
             if _is_delivery(subject):
-                self._index_delivery(domain, subject, collect_states(before), collect_states(after))
+                self._index_delivery(domain, subject, before, after)
             else:
                 self._index_command(domain, subject, before, after)
 
@@ -146,14 +149,15 @@ class CommandTable:
         if nodes := collect_targets(before) ^ collect_targets(after):
             self._toggle_nodes(domain, subject, nodes)
 
-    def _index_delivery(
-        self, domain: str, subject: str, old_states: set[int], new_states: set[int]
-    ) -> None:
-        if not UNSUCCESSFUL_STATES.isdisjoint(new_states):
-            self._add_name(f"unsuccessful {domain}", subject)
-        if is_finished(old_states) != is_finished(new_states):
-            _, command_id, node = subject.split("/", 2)
-            self._toggle_nodes(domain, COMMAND_PREFIX + command_id, {node})
+    def _index_delivery(self, domain: str, subject: str, before: _Values, after: _Values) -> None:
+        _, command_id, node = subject.split("/", 2)
+        command, states = COMMAND_PREFIX + command_id, collect_states(after)
+        if not UNSUCCESSFUL_STATES.isdisjoint(states):
+            hour = get_latest_update_ms(after) // _HOUR_MS
+            self._add_name(f"failures {domain}", _format_numbered(hour, command))
+            self._add_name(f"unsuccessful {domain} {command_id}", node)
+        if is_finished(collect_states(before)) != is_finished(states):
+            self._toggle_nodes(domain, command, {node})
 
     def _add_name(self, group: str, name: str) -> None:
         self._unsaved.setdefault(group, {})[name] = {}
@@ -170,7 +174,7 @@ class CommandTable:
             self._balances[domain] = {subject: balance for subject, balance in rows if balance}
         return self._balances[domain]
 
-    # Indexes. Names are sorted, and the iterators stay valid across commits.
+    # Indexes. Rows are read in name order, and the iterators stay valid across commits.
 
     def list_domains(self) -> list[str]:
         """Returns the domains that have commands or deliveries."""
@@ -195,9 +199,14 @@ class CommandTable:
         """Returns the subjects of a domain's commands that may have an unfinished delivery, or have yet to arrive."""
         return sorted(self._load_balances(domain))
 
-    def iter_unsuccessful(self, domain: str) -> Iterator[str]:
-        """Yields the subjects of a domain's deliveries that have ever had one of `UNSUCCESSFUL_STATES`."""
-        return self._iter_names(f"unsuccessful {domain}")
+    def iter_unsuccessful(self, domain: str, since_ms: int) -> Iterator[str]:
+        """Yields the subjects of a domain's deliveries that have ever had one of `UNSUCCESSFUL_STATES`.
+
+        Skips the commands whose last failure precedes the hour that contains `since_ms`.
+        """
+        for command in self._iter_numbered(f"failures {domain}", max(0, since_ms) // _HOUR_MS):
+            group = f"unsuccessful {domain} {command.removeprefix(COMMAND_PREFIX)}"
+            yield from (f"{command}/{node}" for node in self._iter_names(group))
 
     def iter_subjects(self, domain: str) -> Iterator[str]:
         """Yields the subjects of a domain's commands, and then those of its deliveries."""
@@ -227,6 +236,14 @@ class CommandTable:
                 seen.add(subject)
                 if min(current) > after:
                     yield position
+
+    def _iter_numbered(self, group: str, first_number: int) -> Iterator[str]:
+        """Yields the distinct names in a group of `_format_numbered` rows, from `first_number` on."""
+        seen = set[str]()
+        for row in self._iter_names(group, _format_numbered(first_number)):
+            if (name := row.partition("/")[2]) not in seen:
+                seen.add(name)
+                yield name
 
     def _iter_names(self, group: str, start: str = "") -> Iterator[str]:
         changed = {*self._saving.get(group, {}), *self._unsaved.get(group, {})}

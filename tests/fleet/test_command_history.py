@@ -7,13 +7,26 @@ from collections.abc import Iterator
 import pytest
 
 from controller.readmodel.store.command_rows import StoredCommandRows
-from federation.state.commands import Gap, ListedRow, RowKey
+from federation.state.commands import CommandTable, Gap, ListedRow, RowKey
+from federation.state.table import Aspects
 from souverix.v1.command_pb2 import GetCommandRequest, ListCommandsRequest
 from tests.fleet.fleet import Fleet
 
 
 def ping(fleet: Fleet, nodes: str) -> str:
     return str(fleet.root.ctl(f"command ping {nodes} -o json").json["command"]["id"])
+
+
+def record_read_commands(patch: pytest.MonkeyPatch) -> set[str]:
+    """Returns a set that collects the ID of each command whose values or deliveries are read."""
+    get_aspects, command_ids = CommandTable.get_aspects, set[str]()
+
+    def record(table: CommandTable, domain: str, subject: str) -> Aspects:
+        command_ids.add(subject.split("/")[1])
+        return get_aspects(table, domain, subject)
+
+    patch.setattr(CommandTable, "get_aspects", record)
+    return command_ids
 
 
 def test_a_new_leader_reads_only_unfinished_commands(
@@ -66,3 +79,21 @@ def test_a_page_reads_only_nearby_commands(fleet: Fleet, monkeypatch: pytest.Mon
         assert [command.id for command in reply.commands] == [expected]
         assert 0 < sum(command in " ".join(names) for command in newest_first) <= 4
     assert not request.page_token
+
+
+def test_the_attention_queue_reads_only_recent_failures(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fleet.add_node("edge").stop()
+    for _ in range(2):
+        fleet.clock.block(seconds=26 * 3600)
+        fleet.advance(seconds=10)
+        latest = ping(fleet, "edge --ttl 2s")
+        fleet.advance(seconds=10)
+    read = record_read_commands(monkeypatch)
+
+    fleet.root.restart()
+    fleet.advance(seconds=5)
+
+    assert len(fleet.root.attention("COMMAND_UNSUCCESSFUL")) == 1
+    assert read == {latest}

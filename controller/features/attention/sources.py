@@ -107,7 +107,7 @@ class SourceEvaluator:
     def iter_resource_sources(self) -> Iterator[str]:
         """Yields the sources of all trackers and subject checks."""
         for name, tracker in self._trackers.items():
-            yield from (f"{name}/{source}" for source in tracker.all_sources())
+            yield from (f"{name}/{source}" for source in tracker.all_sources(self._context))
         state = committed_state(self._context.state_view)
         for domain in self._domains():
             for name, check in _SUBJECT_CHECKS.items():

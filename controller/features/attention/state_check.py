@@ -78,8 +78,8 @@ class Tracker(ABC):
         """Returns the sources affected by a commit. Called for every commit, so it must be cheap."""
 
     @abstractmethod
-    def all_sources(self) -> Iterable[str]:
-        """Returns all sources."""
+    def all_sources(self, context: CheckContext) -> Iterable[str]:
+        """Returns all sources that may have a condition at `context.now_ms` or later."""
 
     @abstractmethod
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:

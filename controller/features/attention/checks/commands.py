@@ -91,12 +91,14 @@ class CommandFailureTracker(Tracker):
             write.unchecked_body().state in SEVERITIES for write in self.state_view.siblings(key)
         )
 
-    def all_sources(self) -> Iterator[str]:
-        """Yields the deliveries that have ever been unsuccessful."""
+    def all_sources(self, context: CheckContext) -> Iterator[str]:
+        """Yields the unsuccessful deliveries of the commands that have failed recently."""
+        since_ms = context.now_ms - int(context.limits.outcome_shown_for_s * 1000)
         commands = committed_state(self.state_view).table.commands
         for domain in commands.list_domains():
             if domain in get_authority_table(self.state_view).records:
-                yield from (f"{domain}/{subject}" for subject in commands.iter_unsuccessful(domain))
+                for subject in commands.iter_unsuccessful(domain, since_ms):
+                    yield f"{domain}/{subject}"
 
     def owning_source(self, source: str) -> str:
         """Returns the command that a delivery belongs to."""

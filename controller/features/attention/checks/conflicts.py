@@ -140,7 +140,7 @@ class ConflictTracker(Tracker):
                 if key in conflicts.open_keys or key in self._open_keys:
                     yield "\0".join(key)
 
-    def all_sources(self) -> Iterable[str]:
+    def all_sources(self, context: CheckContext) -> Iterable[str]:
         """Returns the encoded keys of all open conflicts."""
         return map("\0".join, list(get_conflict_ledger(self.state_view).open_keys))
 
@@ -200,7 +200,7 @@ class LateWriteTracker(Tracker):
         """Records the late writes reported in a commit, and returns their "{domain}/{controller}" keys."""
         return self._record_entries(applied.audits)
 
-    def all_sources(self) -> Iterable[str]:
+    def all_sources(self, context: CheckContext) -> Iterable[str]:
         """Records the late writes in the retained audit entries, and returns their "{domain}/{controller}" keys."""
         return self._record_entries(list(committed_state(self.state_view).audits))
 

@@ -319,7 +319,7 @@ class DroppedEventsTracker(Tracker):
             for affected in (key, *self._get_keys_on_path(key).values()):
                 yield f"{key.domain}/{affected.subject}"
 
-    def all_sources(self) -> Iterable[str]:
+    def all_sources(self, context: CheckContext) -> Iterable[str]:
         """Yields all reports."""
         state = committed_state(self.state_view)
         for domain in list(get_authority_table(self.state_view).records):

@@ -59,7 +59,7 @@ class MovedValueTracker(Tracker):
                 for each in state.domains_of_subject[subject] if is_node else (domain,):
                     yield f"{each}/{subject}"
 
-    def all_sources(self) -> Iterator[str]:
+    def all_sources(self, context: CheckContext) -> Iterator[str]:
         """Yields all moved subjects."""
         return map("/".join, iter_subjects_with_copies(committed_state(self.state_view)))
 

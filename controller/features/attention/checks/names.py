@@ -47,10 +47,13 @@ class NameCollisionTracker(Tracker):
                 yield f"{domain}/{subject}"
         if applied.select_keys(aspects.KEY_GRANT, aspects.GENESIS):
             # A replacement can make collision records expire.
-            yield from self.all_sources()
+            yield from self._iter_collisions()
 
-    def all_sources(self) -> Iterator[str]:
+    def all_sources(self, context: CheckContext) -> Iterator[str]:
         """Yields "{domain}/{subject}" for every recorded ID collision."""
+        return self._iter_collisions()
+
+    def _iter_collisions(self) -> Iterator[str]:
         state = committed_state(self.state_view)
         for domain, subject in state.iter_subjects_in_all_domains(COLLECTION):
             if domain in state.authority.records:

@@ -103,7 +103,7 @@ class PolicyTracker(Tracker):
             sources += sorted(self._zone_patches.get(domain, ()))
         return sources
 
-    def all_sources(self) -> Iterable[str]:
+    def all_sources(self, context: CheckContext) -> Iterable[str]:
         """Returns all policies as "{domain}/{policy}"."""
         return self._policies_in(get_authority_table(self.state_view).records)
 

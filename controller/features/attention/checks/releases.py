@@ -86,7 +86,7 @@ class HeldBackArtifactTracker(Tracker):
             table.list_related(changed_domains | applied.authority_domains)
         )
 
-    def all_sources(self) -> Iterable[str]:
+    def all_sources(self, context: CheckContext) -> Iterable[str]:
         """Returns all domains that have artifacts."""
         return self._find_domains_with_artifacts(get_authority_table(self.state_view).records)
 

@@ -37,7 +37,7 @@ class BlockedRolloutTracker(Tracker):
                 # Any domain's record can be a site's, or replace one that was.
                 yield f"{domain} {run.name}"
 
-    def all_sources(self) -> Iterator[str]:
+    def all_sources(self, context: CheckContext) -> Iterator[str]:
         """Yields the runs of all policies and jobs in their own domains and in their sites."""
         for run in iter_owner_runs(committed_state(self.state_view)):
             yield from self._iter_sources(run)

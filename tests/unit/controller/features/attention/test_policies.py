@@ -26,7 +26,7 @@ def start_tracker(
     """Evaluates every policy once, as the attention feed does when it starts."""
     tracker = PolicyTracker(tree.state)
     context = CheckContext(tree.state, AttentionLimits(), own_domain, tree.now_ms, lambda _: 0)
-    for source in tracker.all_sources():
+    for source in tracker.all_sources(context):
         tracker.evaluate(context, source)
     return tracker, context
 
