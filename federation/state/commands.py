@@ -13,6 +13,7 @@ node n1 in the domain zone has these rows:
     issued zone             POSITION         (see `CommandTable.iter_newest`)
     unfinished zone         commands/c7      the command's balance (see `command_progress`)
     unsuccessful zone c7    n1               (exists if the delivery has ever had an unsuccessful state)
+    written zone ORIGIN     SEQ/commands/c7  (exists for the command's event and for its cancellation)
 
 A balance is deleted when it reaches zero, and other rows are never deleted. A changed row stays in memory until the
 store has saved it, or permanently without a store.
@@ -27,8 +28,8 @@ from collections.abc import Callable, Iterator, Mapping
 from itertools import groupby
 from typing import Final, NamedTuple, Protocol
 
-from federation.events.aspects import COMMAND
-from federation.events.identifiers import Aspect
+from federation.events.aspects import COMMAND, COMMAND_CANCEL
+from federation.events.identifiers import Aspect, Origin
 from federation.events.merge import Siblings
 from federation.state.command_progress import (
     UNSUCCESSFUL_STATES,
@@ -146,6 +147,9 @@ class CommandTable:
     def _index_command(self, domain: str, subject: str, before: _Values, after: _Values) -> None:
         for position in _list_positions(subject, after):
             self._add_name(f"issued {domain}", position)
+        for write in (*after.get(COMMAND, ()), *after.get(COMMAND_CANCEL, ())):
+            group = _get_written_group(domain, write.origin)
+            self._add_name(group, _format_numbered(write.sequence, subject))
         if nodes := collect_targets(before) ^ collect_targets(after):
             self._toggle_nodes(domain, subject, nodes)
 
@@ -207,6 +211,10 @@ class CommandTable:
         for command in self._iter_numbered(f"failures {domain}", max(0, since_ms) // _HOUR_MS):
             group = f"unsuccessful {domain} {command.removeprefix(COMMAND_PREFIX)}"
             yield from (f"{command}/{node}" for node in self._iter_names(group))
+
+    def iter_written_after(self, domain: str, origin: Origin, sequence: int) -> Iterator[str]:
+        """Yields the subjects of the commands that a control stream issued or cancelled after `sequence`."""
+        return self._iter_numbered(_get_written_group(domain, origin), sequence + 1)
 
     def iter_subjects(self, domain: str) -> Iterator[str]:
         """Yields the subjects of a domain's commands, and then those of its deliveries."""
@@ -316,6 +324,10 @@ def _is_delivery(subject: str) -> bool:
 
 def _get_group(domain: str, subject: str) -> str:
     return f"deliveries {domain}" if _is_delivery(subject) else f"commands {domain}"
+
+
+def _get_written_group(domain: str, origin: Origin) -> str:
+    return f"written {domain} {origin.controller} {origin.incarnation}"
 
 
 def _estimate_bytes(aspects: _Values) -> int:

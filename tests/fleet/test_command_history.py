@@ -9,7 +9,7 @@ import pytest
 from controller.readmodel.store.command_rows import StoredCommandRows
 from federation.state.commands import CommandTable, Gap, ListedRow, RowKey
 from federation.state.table import Aspects
-from souverix.v1.command_pb2 import GetCommandRequest, ListCommandsRequest
+from souverix.v1.command_pb2 import CancelCommandRequest, GetCommandRequest, ListCommandsRequest
 from tests.fleet.fleet import Fleet
 
 
@@ -97,3 +97,23 @@ def test_the_attention_queue_reads_only_recent_failures(
 
     assert len(fleet.root.attention("COMMAND_UNSUCCESSFUL")) == 1
     assert read == {latest}
+
+
+def test_an_air_gap_reads_only_unconfirmed_commands(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root, site = fleet.root, fleet.add_air_gapped_controller("island", fleet.root)
+    root.send_bundle(site)
+    fleet.add_node("pump", site).stop()
+    site.ctl("command ping pump")
+    site.send_bundle(root)
+    cancelled, *_ = [ping(fleet, "pump") for _ in range(3)]
+    assert "3 changes waiting" in root.ctl("describe domain island").out
+    root.send_bundle(site)
+    site.send_bundle(root)
+    root.api.CancelCommand(CancelCommandRequest(name=f"commands/{cancelled}"))
+    issued = ping(fleet, "pump")
+    read = record_read_commands(monkeypatch)
+
+    assert "2 changes waiting" in root.ctl("describe domain island").out
+    assert read == {cancelled, issued}

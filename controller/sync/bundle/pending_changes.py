@@ -3,13 +3,14 @@
 A change is what a user would count: a request whose result is still current. Two edits of one policy are one change,
 and so is a label on fifty nodes. Reports and other events that controllers write by themselves are not changes.
 
-The count is derived from the current state, so its cost does not grow with the length of the log.
+The count is derived from the current state, so its cost does not grow with the length of the log. Commands are
+never deleted, so only the unconfirmed ones are read and cached.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 from itertools import chain, product
 from typing import Final, NamedTuple
 
@@ -72,7 +73,7 @@ class PendingChanges:
         self._replica = replica
         self._links = links
         self._handover = handover
-        #: By domain and collection: the result of `_get_version`, and the changes at that version.
+        #: By domain and collection: a version, and the changes at that version.
         self._cache: dict[tuple[str, str], tuple[object, list[_Change]]] = {}
 
     async def count(self, hop: Hop) -> connectivity_pb2.AirGap:
@@ -126,7 +127,7 @@ class PendingChanges:
         async for scope in iter_in_slices(scopes):
             if not any(state.iter_subjects(*scope)):
                 continue
-            async for change in iter_in_slices(await self._list_changes(*scope)):
+            async for change in iter_in_slices(await self._list_changes(*scope, positions)):
                 if change.sequence <= positions.get(change.stream, 0):
                     continue
                 # The far side has its own changes, even if the ledger has lost its acknowledgement.
@@ -134,15 +135,30 @@ class PendingChanges:
                 if tree.is_within(writer_domain, hop.domain) == is_site:
                     yield change
 
-    async def _list_changes(self, domain: str, collection: str) -> list[_Change]:
-        """Returns the latest change of each resource in a collection."""
+    async def _list_changes(
+        self, domain: str, collection: str, positions: Mapping[StreamId, int]
+    ) -> list[_Change]:
+        """Returns the latest change of each resource in a collection. May omit the changes up to `positions`."""
         state = self._replica.state
-        version = _get_version(state, domain, collection)
+        starts = {
+            stream.origin: positions.get(stream, 0)
+            for stream in state.stream_directory.list_streams([domain])
+            if collection == "commands" and stream.lane is Lane.CONTROL
+        }
+        version = _get_version(state, domain, collection), starts
         cached_version, changes = self._cache.get((domain, collection), (None, []))
         if version != cached_version:
+            subjects: Iterable[str]
+            if collection == "commands":
+                subjects = chain.from_iterable(
+                    state.table.commands.iter_written_after(domain, origin, sequence)
+                    for origin, sequence in starts.items()
+                )
+            else:
+                subjects = list(state.iter_subjects(domain, collection))
             changes = [
                 change
-                async for subject in iter_in_slices(list(state.iter_subjects(domain, collection)))
+                async for subject in iter_in_slices(subjects)
                 if (change := max(_iter_changes(state, domain, subject), default=None))
             ]
             self._cache[domain, collection] = version, changes
