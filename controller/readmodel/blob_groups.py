@@ -53,11 +53,12 @@ def read_shared_inventories(
 
 
 def iter_blob_groups(
-    state: FederationState, nodes: LiveColumns, domain: str
+    state: FederationState, nodes: LiveColumns, domain: str, *, include_deleted: bool = False
 ) -> Iterator[BlobGroup]:
     """Yields groups that cover a domain's nodes with blobs, reading about one node per group.
 
-    The caller may wait between groups. Deleted nodes, and inventories that arrive meanwhile, may be omitted.
+    The caller may wait between groups. Inventories that arrive meanwhile may be omitted. So may deleted nodes, unless
+    `include_deleted` is set, which costs one read for each of them.
     """
     subjects, columns = state.table.subjects.get((domain, "nodes")), nodes.columns
     if not subjects:
@@ -69,7 +70,8 @@ def iter_blob_groups(
     # No row describes a node that has changed, has moved away, or has not been registered yet.
     ungrouped = set(filter(unread.__contains__, subjects)) if unread else set()
     if len(rows) < len(subjects):
-        flagged = set(list_flagged(state, domain, HAS_BLOBS))
+        mask = HAS_BLOBS | HAD_BLOBS if include_deleted else HAS_BLOBS
+        flagged = set(list_flagged(state, domain, mask))
         ungrouped |= flagged.difference(columns.subjects(rows))
     hashes = columns.column("blobs_hash", rows)
     for indexes in split_rows(np.arange(len(rows)), hashes):

@@ -141,7 +141,7 @@ class BlobExchange:
         async for domain in iter_in_slices(domains):
             if self._is_restricted(domain):
                 continue
-            groups = iter_blob_groups(state, self._replica.nodes, domain)
+            groups = iter_blob_groups(state, self._replica.nodes, domain, include_deleted=True)
             while batch := list(islice(groups, GROUPS_PER_BATCH)):
                 await self._scan_groups(driver, requests, domain, batch)
                 await asyncio.sleep(0)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
@@ -10,9 +11,11 @@ import pytest
 from controller.replica.blobs import BlobStore, ChunkMissing
 from controller.replica.owners import ContentClaim
 from controller.sync.content import blobs
-from federation.events.identifiers import Lane, Origin, StreamId
+from federation.events.aspects import EXISTENCE
+from federation.events.identifiers import Key, Lane, Origin, StreamId
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import child_limit_pb2, domain_pb2
+from tests.unit.controller.fleet_visits import write_node
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.linked_federation import Tree
 from tests.unit.controller.replica.following import Following
@@ -46,6 +49,24 @@ async def test_failed_chunk_transfer_is_retried_in_a_new_session(pair: Tree) -> 
         stream = await observe(pair["zone"], "n1", b"one")
         await until(lambda: read.called, "the request for the chunk")
     await until(lambda: acknowledged(pair["zone"], stream) == 1, "the acknowledgement")
+
+
+async def test_chunk_of_a_deleted_node_is_requested_in_a_new_session(pair: Tree) -> None:
+    zone, top = pair["zone"], pair["global"]
+    with patch.object(blobs.BlobExchange, "_serve_chunks"):
+        await zone.submit(partial(write_node, domain="zone", number=2))
+        stream = await observe(zone, "n2", b"one")
+        await zone.write(Key("zone", "nodes/n2", EXISTENCE), EXISTENCE.message())
+        await top.clock.advance(seconds=30)
+        assert top.state.received(stream) == zone.state.received(stream)
+        await top.stop()
+
+    await top.start()
+    await top.clock.advance(seconds=65)
+
+    assert top.state.table.get_if_hot("zone", "nodes/n2") is None
+    assert acknowledged(zone, stream) == zone.state.received(stream)
+    assert await store_of(top).get(sha256_digest(b"one")) == b"one"
 
 
 async def test_chunks_beyond_the_in_flight_limit_all_arrive(
