@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import math
+import shutil
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -205,5 +207,14 @@ def start_fleet(zone_type: type[Z], zones: int) -> Iterator[Fleet[Z]]:
         try:
             yield fleet
         except Exception as error:
-            error.add_note(deployment.last_lines(ROOT))  # The logs are about to be deleted.
+            error.add_note(deployment.last_lines(ROOT))
+            error.add_note(f"the complete logs are in {_save_logs(deployment)}")
             raise
+
+
+def _save_logs(deployment: Deployment) -> str:
+    """Copies all logs to a new directory that outlives the deployment, and returns its path."""
+    directory = tempfile.mkdtemp(prefix="souverix-logs-")
+    for path in deployment.directory.glob("*.log"):
+        shutil.copy(path, directory)
+    return directory

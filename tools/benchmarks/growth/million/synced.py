@@ -42,8 +42,8 @@ def measure(
                 yield name, value
                 if any(name.endswith(suffix) and value > limit for suffix, limit in limits.items()):
                     exceeded.append(f"{name} = {value}")
-    if exceeded:
-        raise RuntimeError(f"limits exceeded: {', '.join(exceeded)}")
+        if exceeded:
+            raise RuntimeError(f"limits exceeded: {', '.join(exceeded)}")
 
 
 def _run_phases(
