@@ -4,6 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import AsyncGenerator, Iterator
+from itertools import islice
+from typing import TypeVar
+
+T = TypeVar("T")
 
 
 class Turns:
@@ -23,6 +28,15 @@ class Turns:
             loop.call_soon(self._refill)
         self._waiters.append(waiter := loop.create_future())
         await waiter
+
+    async def iter_batches(self, items: Iterator[T], size: int) -> AsyncGenerator[list[T], None]:
+        """Yields `items` in batches of up to `size`, and waits for a turn before it reads each batch."""
+        while True:
+            await self.wait()
+            if batch := list(islice(items, size)):
+                yield batch
+            if len(batch) < size:
+                return
 
     def _refill(self) -> None:
         self._remaining = self._per_iteration

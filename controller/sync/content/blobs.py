@@ -16,6 +16,7 @@ import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import chain, groupby, islice
 from operator import attrgetter
 
@@ -27,7 +28,7 @@ from controller.replica.blobs import BlobStore, BlobStoreError, chunk_digests
 from controller.replica.children import get_child_controllers
 from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
-from controller.scheduling.sliced_scan import iter_in_slices
+from controller.scheduling.turns import Turns
 from controller.sync.child_budgets import ChildBudgets
 from controller.sync.driver import SessionDriver, monotonic_ms
 from federation.errors import InvalidWrite
@@ -53,8 +54,11 @@ MAX_DEFERRED = 65_536
 #: Delay before requesting a chunk again after it could not be stored. Every retry transfers the whole chunk.
 RETRY_S = 5.0
 
-#: Number of distinct inventories whose chunks are looked up together.
-GROUPS_PER_BATCH = 64
+#: Number of inventories that a new session's scan reads in one turn.
+INVENTORIES_PER_TURN = 64
+
+#: The scans of all sessions share these turns, because every child reconnects at once after a leader election.
+SCAN_TURNS_PER_ITERATION = 2
 
 
 @dataclass(slots=True)
@@ -87,6 +91,7 @@ class BlobExchange:
         self._audit_denial = audit_denial
         self._requests: dict[SessionDriver, _ChunkRequests] = {}
         self._waiters: dict[ContentClaim, set[SessionDriver]] = {}
+        self._scan_turns = Turns(SCAN_TURNS_PER_ITERATION)
 
     def on_session_started(self, driver: SessionDriver) -> None:
         """Registers a new session, and requests any chunks that are missing for previously received events."""
@@ -138,13 +143,12 @@ class BlobExchange:
         state, requests = self._replica.state, self._requests[driver]
         peer_domain = driver.session.peer_domain
         domains = state.authority.list_subtree(peer_domain) if driver.is_child else ()
-        async for domain in iter_in_slices(domains):
+        for domain in domains:
             if self._is_restricted(domain):
                 continue
             groups = iter_blob_groups(state, self._replica.nodes, domain, include_deleted=True)
-            while batch := list(islice(groups, GROUPS_PER_BATCH)):
+            async for batch in self._scan_turns.iter_batches(groups, INVENTORIES_PER_TURN):
                 await self._scan_groups(driver, requests, domain, batch)
-                await asyncio.sleep(0)
         await self._blobs.additions.wait_until_replicated()
         requests.is_scanned = True
         driver.on_chunk_scan_complete()
@@ -165,14 +169,17 @@ class BlobExchange:
             for group in groups
         ]
         missing = await self._blobs.missing_for_owners(chain.from_iterable(chunks_by_group))
+        if not missing:
+            return
         missing_set = set(missing)
         waiting_subjects = chain.from_iterable(
             group.subjects
             for group, chunks in zip(groups, chunks_by_group, strict=True)
             if not missing_set.isdisjoint(chunks)
         )
-        async for subject in iter_in_slices(waiting_subjects):
-            for write in read_inventories(self._replica.state, domain, subject):
+        read = partial(read_inventories, self._replica.state, domain)
+        async for subjects in self._scan_turns.iter_batches(waiting_subjects, INVENTORIES_PER_TURN):
+            for write in chain.from_iterable(map(read, subjects)):
                 stream = StreamId(domain, write.origin, Lane.TELEMETRY)
                 awaited = missing_set.intersection(_get_inventory_chunks(domain, write.body()))
                 driver.session.delay_ack(stream, write.sequence, awaited)

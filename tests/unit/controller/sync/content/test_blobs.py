@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
 import pytest
 
+from controller.readmodel import blob_groups
 from controller.replica.blobs import BlobStore, ChunkMissing
 from controller.replica.owners import ContentClaim
 from controller.sync.content import blobs
@@ -67,6 +69,29 @@ async def test_chunk_of_a_deleted_node_is_requested_in_a_new_session(pair: Tree)
     assert top.state.table.get_if_hot("zone", "nodes/n2") is None
     assert acknowledged(zone, stream) == zone.state.received(stream)
     assert await store_of(top).get(sha256_digest(b"one")) == b"one"
+
+
+async def test_simultaneous_scans_do_not_add_up_in_one_loop_iteration(
+    tree: Tree, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(blobs, "SCAN_TURNS_PER_ITERATION", 1)
+    top = tree.add("global")
+    zones = [tree.add(f"zone-{number}", "global") for number in range(4)]
+    await tree.start()
+    for zone in zones:
+        await observe(zone, f"{zone.domain}-node", b"one")
+    await top.clock.advance(seconds=30)
+
+    reads_per_iteration = []
+    with patch.object(blob_groups, "read_inventories", wraps=blob_groups.read_inventories) as read:
+        for driver in list(top.links.children.values()):
+            top.links.on_session_started(driver)
+        for _ in range(20):
+            await asyncio.sleep(0)
+            reads_per_iteration.append(read.call_count)
+            read.reset_mock()
+
+    assert (sum(reads_per_iteration), max(reads_per_iteration)) == (len(zones), 1)
 
 
 async def test_chunks_beyond_the_in_flight_limit_all_arrive(
