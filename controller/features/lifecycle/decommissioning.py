@@ -64,9 +64,10 @@ class DecommissionReconciler(Reconciler[str]):
         self.queue.add(_ALL_NODES)
 
     def on_commit(self, applied: AppliedCommit) -> None:
-        """Queues the nodes whose lifecycle state a commit changed."""
+        """Queues the nodes whose lifecycle state a commit changed. The periodic scan covers authority transfers."""
         for key in applied.select_keys(LIFECYCLE):
-            self.queue.add(key.subject)
+            if self.has_authority(key.domain):
+                self.queue.add(key.subject)
 
     async def reconcile(self, key: str) -> ReconcileResult:
         """Advances one node's decommissioning, or queues all decommissioning nodes if `key` is `_ALL_NODES`."""

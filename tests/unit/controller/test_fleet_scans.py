@@ -6,9 +6,11 @@ from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
+from controller.features.lifecycle.decommissioning import DecommissionReconciler
 from controller.fleet.revisions.edits import write_policy
 from controller.readmodel import live_columns
 from federation.events import aspects
@@ -90,3 +92,18 @@ async def test_root_visits_few_nodes(
 
     await zone.stop()
     assert await visits.count() <= MAX_VISITED, "disconnect"
+
+
+async def test_only_the_master_of_record_checks_a_new_node_for_decommissioning(tree: Tree) -> None:
+    root, zone = tree.add(ROOT), tree.add("zone", ROOT)
+    await tree.start()
+    await zone.host.blobs.put(sha256_digest(HOST), HOST, "zone")
+    await root.clock.advance(seconds=30)
+
+    with patch.object(DecommissionReconciler, "reconcile", autospec=True, return_value=None) as spy:
+        await zone.submit(partial(write_node, domain="zone", number=2))
+        await root.clock.advance(seconds=30)
+
+    reconcilers = [call.args[0] for call in spy.call_args_list if call.args[1] == "nodes/n2"]
+    assert root.body("zone", "nodes/n2", aspects.EXISTENCE)
+    assert {reconciler.controller_id for reconciler in reconcilers} == {zone.name}
