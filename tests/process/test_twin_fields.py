@@ -47,6 +47,7 @@ UNSET_FIELDS = {
     "DroppedReports": "needs excessive or invalid reports",
     "Connectivity.next_sync_time": "needs periodic sync",
     "Connectivity.air_gapped": "needs manual sync",
+    "Drift.gauge_time": "needs a value limit during a partition, as in tests/fleet/test_gauges.py",
     "Firmware.signature_chain": "needs a signer with a certificate",
     "InstalledComponent.caveat": "needs a verified release whose version is not signed",
     "LinkQuality.bandwidth_kbps": "needs a payload of at least 1 MiB",
