@@ -326,6 +326,7 @@ def go_wrong(life: Life) -> None:
 
 
 def be_cut_off(life: Life) -> None:
+    life.shows("LinkQuality.rtt")  # The disconnect records it only if it has been measured.
     life.ctl(f"set domain {ZONE} --restrict-data blobs")
     life.shows("Node.restricted_data", at=TOP)
     life.link.cut()
