@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import cache
 from typing import Any, Generic, TypeVar
 
 import uvloop
 
+from controller.scheduling.tasks import cancel_and_wait
 from tools.benchmarks.deployment import Deployment
 from tools.benchmarks.growth.common import TIMEOUT_S
 from tools.benchmarks.growth.simulated_zone import SimulatedZone
@@ -93,21 +96,26 @@ class ZoneGroup(Generic[Z]):
 
 @contextmanager
 def run_event_loop() -> Iterator[asyncio.AbstractEventLoop]:
-    """Runs an event loop in a background thread until the block ends."""
-    loop, stopped = uvloop.new_event_loop(), asyncio.Event()
+    """Provides an event loop in a background thread, and cancels all its tasks when the block ends."""
+    loop = _get_shared_loop()
+    # A full garbage collection would pause all zones at once for seconds, and their links could time out.
+    thresholds = gc.get_threshold()
+    gc.set_threshold(*thresholds[:2], 2**30)
+    try:
+        yield loop
+    finally:
+        gc.set_threshold(*thresholds)
+        asyncio.run_coroutine_threadsafe(_cancel_other_tasks(), loop).result()
 
-    def run() -> None:
-        with asyncio.Runner(loop_factory=lambda: loop) as runner:
-            runner.run(stopped.wait())
 
-    with ThreadPoolExecutor(1) as thread:
-        running = thread.submit(run)
-        # A full garbage collection would pause all zones at once for seconds, and their links could time out.
-        thresholds = gc.get_threshold()
-        gc.set_threshold(*thresholds[:2], 2**30)
-        try:
-            yield loop
-        finally:
-            gc.set_threshold(*thresholds)
-            loop.call_soon_threadsafe(stopped.set)
-            running.result()
+@cache
+def _get_shared_loop() -> asyncio.AbstractEventLoop:
+    """Returns a loop that is never closed, because gRPC completes cancelled calls after their tasks have ended."""
+    loop = uvloop.new_event_loop()
+    threading.Thread(target=loop.run_forever, name="simulated-zones", daemon=True).start()
+    return loop
+
+
+async def _cancel_other_tasks() -> None:
+    current = asyncio.current_task()
+    await cancel_and_wait(*(task for task in asyncio.all_tasks() if task is not current))
