@@ -55,6 +55,10 @@ lagging members catch up from a snapshot.
 """
 RETAINED_REVISIONS = 10_000
 """Number of revisions that a watch can fall behind before it has to catch up with range reads."""
+COMPACTION_BATCH_LIMIT = 200
+"""Number of key versions that etcd compacts at a time, while all writes wait. With large commits, the default of 1,000
+blocks etcd for seconds, which can expire the leader's lease.
+"""
 QUOTA_BYTES = 8 * 1024**3
 """Database size at which etcd rejects writes. This is etcd's recommended maximum."""
 MAX_OUTPUT_BYTES = 4 * 1024 * 1024
@@ -71,7 +75,7 @@ class EmbeddedEtcd:
     def __init__(self, binary: str, directory: Path, member: ClusterMember | None = None) -> None:
         self._binary = binary
         self._member = member
-        self._member_environment: dict[str, str] = {}
+        self._environment: dict[str, str] = {}
         self._directory = directory
         self._output_path = directory / "etcd.log"
         self._tls: TlsFiles | None = None
@@ -119,8 +123,10 @@ class EmbeddedEtcd:
             raise LogRequestRejected(
                 f"failed to create certificates for embedded etcd: {error}"
             ) from error
+        self._environment = await asyncio.to_thread(
+            _build_environment, executable, is_cluster_member=member is not None
+        )
         if member is not None:
-            self._member_environment = await asyncio.to_thread(_member_environment, executable)
             _log.info("waiting for etcd quorum", extra={"member": member.address})
         for attempt in range(1, START_ATTEMPTS + 1):
             self._client_port, self._peer_port = _find_free_ports()
@@ -201,7 +207,7 @@ class EmbeddedEtcd:
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
-                env=etcd_environment() | self._member_environment,
+                env=self._environment,
             )
         return self._process
 
@@ -276,11 +282,14 @@ class EmbeddedEtcd:
         return " | ".join(line.strip() for line in lines) or "none"
 
 
-def _member_environment(executable: str) -> dict[str, str]:
-    # A peer's source address may differ from its advertised address, so skip the SAN check. etcd 3.6 renamed this
-    # option.
+def _build_environment(executable: str, is_cluster_member: bool) -> dict[str, str]:
+    """Returns etcd's environment, with the options that etcd 3.6 renamed. Blocks while it detects the version."""
     prefix = "ETCD" if detect_etcd_version(executable) >= (3, 6) else "ETCD_EXPERIMENTAL"
-    return {"NO_PROXY": "*", f"{prefix}_PEER_SKIP_CLIENT_SAN_VERIFICATION": "true"}
+    options = {f"{prefix}_COMPACTION_BATCH_LIMIT": str(COMPACTION_BATCH_LIMIT)}
+    if is_cluster_member:
+        # A peer's source address may differ from its advertised address, so skip the SAN check.
+        options |= {"NO_PROXY": "*", f"{prefix}_PEER_SKIP_CLIENT_SAN_VERIFICATION": "true"}
+    return etcd_environment() | options
 
 
 def _find_free_ports() -> tuple[int, int]:

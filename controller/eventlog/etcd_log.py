@@ -79,8 +79,8 @@ this replica is no longer the leader and only its successor needs to know the ou
 EMBEDDED_MIN_FREE_BYTES = 66 * 1024 * 1024
 """Minimum free disk space for embedded etcd, which exits if it cannot preallocate a 64 MB write-ahead log file."""
 
-COMPACT_TIMEOUT_S = 60.0
-"""Timeout for compaction. etcd compacts incrementally, at about 50,000 keys per second."""
+COMPACT_TIMEOUT_S = 300.0
+"""Timeout for compaction. etcd pauses for 10 ms after each batch, so a million small keys take over a minute."""
 DEFRAG_TIMEOUT_S = 10.0
 """Timeout for defragmentation, several times the expected duration for MAX_DEFRAG_IN_USE_BYTES."""
 MAX_DEFRAG_IN_USE_BYTES = 384 * 1024 * 1024

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import signal
+import ssl
 import sys
+from contextlib import closing
+from http.client import HTTPSConnection
 from pathlib import Path
 
 import pytest
@@ -15,6 +19,7 @@ from controller.eventlog.embedded_etcd import EmbeddedEtcd, create_certificates
 from controller.eventlog.errors import LogRequestRejected, LogUnavailable
 from controller.eventlog.etcd import connection
 from controller.eventlog.etcd.access import EtcdAccess, TlsFiles
+from controller.eventlog.etcd.client import Etcd, put
 from controller.eventlog.etcd_log import EtcdLog
 from tests.process.etcd_logs import NONCE, PATIENCE_S, PREFIX, TTL_S, read_all
 from tests.processes import ProcessStarter
@@ -60,6 +65,28 @@ async def test_etcd_restarts_after_a_crash_with_its_data_intact(
             assert etcd.pid not in {None, first_pid}
         finally:
             await log.close()
+
+
+async def test_compaction_runs_in_small_batches(etcd_binary: Path, tmp_path: Path) -> None:
+    """etcd 3.4.23 and 3.7.5 block writes during each batch, and ignore an option that has another version's name."""
+    async with (
+        EmbeddedEtcd(str(etcd_binary), tmp_path / "etcd") as etcd,
+        Etcd(etcd.access) as client,
+    ):
+        for _ in range(9):
+            reply = await client.txn([], [put(b"key-%d" % number, b"") for number in range(100)])
+        await client.compact(reply.header.revision, PATIENCE_S)
+
+        tls_dir = tmp_path / "etcd" / "tls"
+        context = ssl.create_default_context(cafile=tls_dir / "ca.pem")
+        context.load_cert_chain(tls_dir / "cert.pem", tls_dir / "key.pem")
+        context.verify_flags = ssl.VERIFY_DEFAULT
+        with closing(HTTPSConnection(etcd.access.addresses()[0], context=context)) as server:
+            server.request("GET", "/metrics")
+            metrics = server.getresponse().read().decode()
+
+    [batches] = re.findall(r"db_compaction_pause_duration_milliseconds_count (\d+)", metrics)
+    assert int(batches) >= 4
 
 
 async def test_etcd_stops_with_its_parent_and_retains_its_data(
