@@ -6,8 +6,8 @@ bounded by the number of items, and a slow client skips intermediate states inst
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Iterable
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 
@@ -20,49 +20,56 @@ class Position(NamedTuple):
     resume_offset: int
 
 
+class ItemGroup(NamedTuple):
+    """Items that are too many to list on the write path, such as a domain's nodes. They are listed as they are sent."""
+
+    name: str
+    #: Receives `name`, and returns an iterator that stays valid across commits. Pass the same function every time.
+    iter_items: Callable[[str], Iterator[str]]
+
+
 class Backlog:
-    """A queue of distinct items, in the order of their oldest unsent change."""
+    """A queue of distinct items and groups, in the order of their oldest unsent change."""
 
     def __init__(self, head: Position) -> None:
         #: The position that the watch reaches by sending all queued items.
         self.head = head
-        self._items: set[str] = set()
-        #: Each batch of items, with the position that preceded its changes.
-        self._batches: deque[tuple[Position, deque[str]]] = deque()
+        #: Maps each entry to the position that preceded its change.
+        self._queue: OrderedDict[str | ItemGroup, Position] = OrderedDict()
+        #: The rest of a partly sent group. The group has left the queue, so another change queues all of it again.
+        self._open_group: tuple[Position, Iterator[str]] | None = None
 
-    def __len__(self) -> int:
-        return len(self._items)
+    def __bool__(self) -> bool:
+        return bool(self._queue or self._open_group)
 
-    def add(self, items: Iterable[str]) -> None:
-        """Queues items that changed after `head`."""
-        if new_items := deque(item for item in dict.fromkeys(items) if item not in self._items):
-            self._items.update(new_items)
-            self._batches.append((self.head, new_items))
+    def add(self, entries: Iterable[str | ItemGroup]) -> None:
+        """Queues items and groups that changed after `head`."""
+        for entry in entries:
+            self._queue.setdefault(entry, self.head)
 
     def discard(self, items: Iterable[str]) -> None:
-        """Removes items because their latest state is being sent."""
-        self._items.difference_update(items)
+        """Removes items because their latest state is being sent. A queued group can still repeat them."""
+        for item in items:
+            self._queue.pop(item, None)
 
     def take(self, limit: int) -> list[str]:
         """Removes and returns up to `limit` of the oldest items."""
         items: list[str] = []
-        while len(items) < limit and self._skip_discarded():
-            _, batch = self._batches[0]
-            items.append(batch.popleft())
-            self._items.remove(items[-1])
-        return items
+        while len(items) < limit and self:
+            if self._open_group is None:
+                entry, position = self._queue.popitem(last=False)
+                if isinstance(entry, str):
+                    items.append(entry)
+                else:
+                    self._open_group = position, entry.iter_items(entry.name)
+            elif (item := next(self._open_group[1], None)) is not None:
+                items.append(item)
+            else:
+                self._open_group = None
+        return list(dict.fromkeys(items))
 
     def find_position(self) -> Position:
         """Returns the watch's position, provided that all removed items have been sent."""
-        return self._batches[0][0] if self._skip_discarded() else self.head
-
-    def _skip_discarded(self) -> bool:
-        """Advances to the oldest queued item, and returns whether there is one."""
-        while self._batches:
-            _, batch = self._batches[0]
-            while batch:
-                if batch[0] in self._items:
-                    return True
-                batch.popleft()
-            self._batches.popleft()
-        return False
+        if self._open_group is not None:
+            return self._open_group[0]
+        return next(iter(self._queue.values()), self.head)

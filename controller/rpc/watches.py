@@ -29,7 +29,7 @@ from controller.errors.exceptions import ServiceError
 from controller.replica.replica import Replica
 from controller.rpc.missed_writes import MissedWrites
 from controller.rpc.paging import decode_token, encode_token, query_digest
-from controller.rpc.watch_backlog import Backlog, Position
+from controller.rpc.watch_backlog import Backlog, ItemGroup, Position
 from controller.scheduling.sliced_scan import collect_in_slices, iter_in_slices, sort_in_slices
 from federation.events.aspects import KEY_RETIREMENT
 from federation.events.identifiers import Key
@@ -96,7 +96,7 @@ class WatchView(Protocol[Resource_co]):
     def items(self) -> Iterable[str]:
         """Returns all items that may be visible now, in display order unless the watch sets `sort_items`."""
 
-    def touched(self, applied_commit: AppliedCommit) -> Iterable[str]:
+    def touched(self, applied_commit: AppliedCommit) -> Iterable[str | ItemGroup]:
         """Returns the items that a commit may have changed. Runs on the write path, so it must be fast."""
 
     def has_changed(self, item: str, missed: MissedWrites) -> bool:
@@ -122,7 +122,8 @@ class Watch(Generic[R]):
         replica: The replica to watch.
         view: The contents of the watch.
         request: The query, to which resume tokens are bound.
-        poll: Called periodically, and returns the items that may have changed without a commit.
+        poll: Called periodically, and returns the items that may have changed without a commit. The state can
+            change while they are consumed.
         prepare: Receives each batch of items before they are shown, so that the view can build them together.
         shared_inputs: The records that affect several items.
         include_computed: Whether to follow the node values that are recomputed after a commit, such as drift.
@@ -217,7 +218,7 @@ class Watch(Generic[R]):
                 yield event
             if self._poll is not None and now() >= next_poll_s:
                 poll_start_s = now()
-                polled_items = list(await self._poll())
+                polled_items = await self._poll()
                 pause_s = min((now() - poll_start_s) / POLL_TIME_SHARE, MAX_POLL_INTERVAL_S)
                 async for event in self._build_events(polled_items, token):
                     yield event

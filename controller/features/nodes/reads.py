@@ -97,6 +97,7 @@ from controller.rpc.missed_writes import MissedWrites
 from controller.rpc.paging import PageBudget, parse_page
 from controller.rpc.scopes import DomainScope
 from controller.rpc.services import ServicePart
+from controller.rpc.watch_backlog import ItemGroup
 from controller.rpc.watches import SharedInputs, Watch, to_watch_response
 from controller.scheduling.sliced_scan import iter_in_slices
 from federation.events.aspects import (
@@ -541,16 +542,14 @@ class _NodeView:
         if self._is_resumed or pending_nodes is None:
             # Unlike `NodeQuery.domains`, this includes deleted domains.
             domains = list(filter(self._query.covers_domain, self._state.authority.records))
-            return chain.from_iterable(
-                self._state.iter_subjects(domain, "nodes") for domain in domains
-            )
+            return chain.from_iterable(map(self._iter_nodes, domains))
         snapshot = take_node_snapshot(
             self._replica, get_current_freshness(self._replica), self._query.domains()
         )
         rows = np.flatnonzero(self._query.match_rows(snapshot))
         return chain(nodes.columns.subjects(rows), pending_nodes)
 
-    def touched(self, applied: AppliedCommit) -> Iterator[str]:
+    def touched(self, applied: AppliedCommit) -> Iterator[str | ItemGroup]:
         """Yields the current and former nodes of the watched domains whose records or computed values changed."""
         for subject in applied.nodes(without=HISTORY_ASPECTS):
             if any(map(self._query.covers_domain, self._state.domains_of_subject.get(subject, ()))):
@@ -560,44 +559,45 @@ class _NodeView:
             self._replica.config.controller.domain,
             self._state.authority.is_within,
         )
-        yield from self._iter_nodes_in_subtrees(
+        roots = {
             key.domain
             for key in applied.select_keys(AUTHORITY, DOMAIN_SPEC)
             if key.aspect == AUTHORITY or not is_within(own_domain, key.domain)
-        )
+        }
         # A node can be created in a domain that another controller is deleting.
-        yield from self._iter_nodes_in_subtrees(
+        roots.update(
             domain
             for domain, subject, aspect in applied.non_node_keys()
             if aspect == EXISTENCE and subject == f"domains/{domain}"
         )
+        for domain in self._list_watched_domains(roots):
+            yield ItemGroup(domain, self._iter_nodes)
 
-    async def poll(self) -> list[str]:
+    async def poll(self) -> Iterator[str]:
         """Returns the nodes whose controller has become unreachable or reachable."""
         freshness = get_current_freshness(self._replica)
         async for domain in iter_in_slices(self._query.domains()):
             self._reachability.observe([domain], freshness)
-        return [
-            subject
-            async for domain in iter_in_slices(self._reachability.take_changed())
-            for subject in self._state.iter_subjects(domain, "nodes")
-        ]
+        return chain.from_iterable(map(self._iter_nodes, self._reachability.take_changed()))
 
     def find_dependents(self, keys: list[Key]) -> Iterator[str]:
         """Yields the nodes whose computed values may depend on any of `keys`, which are in `_INPUT_COLLECTIONS`."""
-        return self._iter_nodes_in_subtrees(
+        domains = self._list_watched_domains(
             key.domain
             for key in keys
             if not key.subject.startswith("domains/")
             or key.aspect in (AUTHORITY, DOMAIN_SPEC, EXISTENCE, SUPPLY_POLICY)
         )
+        return chain.from_iterable(map(self._iter_nodes, domains))
 
-    def _iter_nodes_in_subtrees(self, roots: Iterable[str]) -> Iterator[str]:
+    def _list_watched_domains(self, roots: Iterable[str]) -> list[str]:
         domains = {
             domain for root in set(roots) for domain in self._state.authority.list_subtree(root)
         }
-        for domain in filter(self._query.covers_domain, sorted(domains)):
-            yield from self._state.iter_subjects(domain, "nodes")
+        return sorted(filter(self._query.covers_domain, domains))
+
+    def _iter_nodes(self, domain: str) -> Iterator[str]:
+        return self._state.iter_subjects(domain, "nodes")
 
     def has_changed(self, item: str, missed: MissedWrites) -> bool:
         """Returns whether a node's records or reachability may have changed, or its ID now refers to another node."""

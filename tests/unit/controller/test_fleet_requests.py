@@ -9,11 +9,13 @@ from pathlib import Path
 import grpc
 import pytest
 
+from controller.features.nodes.watched_reachability import WatchedReachability
 from controller.rpc import watches
 from controller.scheduling import sliced_scan
 from controller.sync.bundle import required_content
 from federation.events import aspects
 from federation.events.identifiers import Key
+from federation.state.applied import AppliedCommit
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, enrollment_pb2, node_pb2
 from tests.federation_fixture import ROOT
@@ -159,6 +161,31 @@ async def test_node_watch_starts_in_slices(
             Key(ROOT, f"domains/{ROOT}", aspects.SUPPLY_POLICY), aspects.SUPPLY_POLICY.message()
         )
         await root.clock.advance(seconds=10)
+
+    assert 0 < await Visits(monkeypatch, root).count_largest_slice(read_all_nodes()) <= MAX_VISITED
+
+
+@pytest.mark.parametrize("change", ["authority", "reachability"])
+async def test_node_watch_resends_domains_in_slices(
+    root: Controller, monkeypatch: pytest.MonkeyPatch, change: str
+) -> None:
+    monkeypatch.setattr(watches, "ITEMS_PER_SLICE", SLICE_SIZE)
+    stream = root.stub.WatchNodes(node_pb2.WatchNodesRequest())
+    while not (await stream.read()).bookmark:
+        pass
+
+    async def read_all_nodes() -> None:
+        if change == "authority":
+            # This notifies only watches, so that the read model's visits are not counted.
+            key = Key(ROOT, f"domains/{ROOT}", aspects.AUTHORITY)
+            root.replica.changes.publish_recomputed(
+                AppliedCommit(root.state.next_offset - 1, [key])
+            )
+        else:
+            monkeypatch.setattr(WatchedReachability, "take_changed", lambda _: list(DOMAINS))
+        node_ids = {(await stream.read()).changed.id for _ in range(NODE_COUNT)}
+        stream.cancel()
+        assert node_ids == {f"n{number}" for number in range(NODE_COUNT)}
 
     assert 0 < await Visits(monkeypatch, root).count_largest_slice(read_all_nodes()) <= MAX_VISITED
 

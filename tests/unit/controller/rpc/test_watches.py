@@ -12,6 +12,7 @@ from controller.errors.exceptions import ServiceError
 from controller.readmodel.changes import MAX_LAG_COMMITS, Changes
 from controller.rpc import missed_writes, watches
 from controller.rpc.missed_writes import MissedWrites
+from controller.rpc.watch_backlog import Backlog, ItemGroup, Position
 from controller.rpc.watches import (
     BOOKMARK_INTERVAL_S,
     ITEMS_PER_SLICE,
@@ -280,3 +281,17 @@ async def test_watch_that_matches_nothing_yields_to_the_event_loop(phase: str) -
     assert 0 < view.show.call_count <= ITEMS_PER_SLICE
     await task
     assert view.show.call_count == 3 * ITEMS_PER_SLICE
+
+
+def test_group_that_changes_while_it_is_sent_is_sent_once_more() -> None:
+    backlog, group = Backlog(Position(1, 1)), ItemGroup("abc", iter)
+    backlog.add([group])
+    assert backlog.take(2) == ["a", "b"]
+
+    for offset in (2, 3):
+        backlog.head = Position(offset, offset)
+        backlog.add([group, "d"])
+
+    sent = [(backlog.find_position().resume_offset, backlog.take(2)) for _ in range(4)]
+    assert sent == [(1, ["c", "a"]), (2, ["b", "c"]), (2, ["d"]), (3, [])]
+    assert not backlog
