@@ -18,7 +18,7 @@ import asyncio
 import heapq
 from collections import OrderedDict
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Mapping, Sequence
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, NamedTuple
 
 import grpc
@@ -345,20 +345,21 @@ async def read_all_past_records(
         for child in state.authority.list_children(parent)
         if child not in requested_domains
     ]
-    subjects = [
+    node_lists = (state.table.subjects.get((domain, "nodes"), ()) for domain in requested_domains)
+    if sum(len(nodes) for nodes in node_lists) > MAX_HISTORICAL_NODES:
+        raise query_too_large_error(f"{MAX_HISTORICAL_NODES} nodes")
+    resources = (
         (domain, subject)
-        for (domain, kind), subjects in state.table.subjects.items()
+        for (domain, kind), names in state.table.subjects.items()
         if domain in (requested_domains if kind == "nodes" else related_domains)
-        for subject in subjects
-    ]
+        for subject in names
+    )
     commands = (
         (domain, subject)
         for domain in set(related_domains)
         for subject in state.table.commands.iter_subjects(domain)
     )
-    subjects += islice(commands, MAX_HISTORICAL_SUBJECTS + 1)
-    if sum(subject.startswith("nodes/") for _, subject in subjects) > MAX_HISTORICAL_NODES:
-        raise query_too_large_error(f"{MAX_HISTORICAL_NODES} nodes")
+    subjects = list(islice(chain(resources, commands), MAX_HISTORICAL_SUBJECTS + 1))
     if len(subjects) > MAX_HISTORICAL_SUBJECTS:
         raise query_too_large_error(f"{MAX_HISTORICAL_SUBJECTS} resources")
     keys = (
@@ -593,15 +594,13 @@ async def read_past_columns(
 
     Raises `ServiceError` or `LogError`.
     """
-    subjects = list(
-        dict.fromkeys(
-            node_subject
-            for domain in domains
-            for node_subject in replica.state.iter_subjects(domain, "nodes")
-        )
-    )
-    if len(subjects) > MAX_HISTORICAL_NODES:
-        raise query_too_large_error(f"{MAX_HISTORICAL_NODES} nodes")
+    distinct_subjects: dict[str, None] = {}
+    for domain in domains:
+        for subject in replica.state.iter_subjects(domain, "nodes"):
+            distinct_subjects[subject] = None
+            if len(distinct_subjects) > MAX_HISTORICAL_NODES:
+                raise query_too_large_error(f"{MAX_HISTORICAL_NODES} nodes")
+    subjects = list(distinct_subjects)
     state_view = await read_past_nodes(replica, subjects, time_ms, prefetch=True)
     columns, analyzer = NodeColumns(state_view), DriftAnalyzer(state_view, time_ms)
     for count, subject in enumerate(subjects, 1):

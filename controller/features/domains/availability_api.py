@@ -34,6 +34,7 @@ from controller.rpc.history import HistoryReader
 from controller.rpc.scopes import DomainScope
 from controller.rpc.selection import NodeSelection, select_nodes
 from controller.rpc.services import ServicePart
+from controller.scheduling.sliced_scan import NAMES_PER_SLICE, iter_in_slices
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField
 from federation.events.aspects import EXISTENCE, LINK_STATE
@@ -124,11 +125,12 @@ class _AvailabilityReport:
         )
         for domain in self._domains:
             self._unobserved_periods[domain] = await self._read_outages(domain)
-        subjects = [
+        all_nodes = (
             (domain_id, subject)
             for domain_id in self._domains
             for subject in self._state.iter_subjects(domain_id, "nodes")
-        ]
+        )
+        subjects = [each async for each in iter_in_slices(all_nodes, NAMES_PER_SLICE)]
         started_count, next_progress_s = 0, 0.0
         while started_count < len(subjects) or self._event_heap:
             if started_count < len(subjects):

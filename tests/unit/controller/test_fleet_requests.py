@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
@@ -9,15 +10,17 @@ from pathlib import Path
 import grpc
 import pytest
 
+from controller.errors.exceptions import ServiceError
+from controller.features.domains import availability_api
 from controller.features.nodes.watched_reachability import WatchedReachability
-from controller.rpc import watches
+from controller.rpc import history, watches
 from controller.scheduling import sliced_scan
 from controller.sync.bundle import required_content
 from federation.events import aspects
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from souverix.trust.documents import sha256_digest
-from souverix.v1 import artifact_pb2, enrollment_pb2, node_pb2
+from souverix.v1 import artifact_pb2, availability_pb2, enrollment_pb2, node_pb2
 from tests.federation_fixture import ROOT
 from tests.unit.controller.fleet_visits import Visits, write_node
 from tests.unit.controller.harness import Controller
@@ -200,3 +203,30 @@ async def test_enrollments_are_sorted_in_slices(
         assert [enrollment.node for enrollment in reply.enrollments] == ["n0", "n10"]
 
     assert 0 < await Visits(monkeypatch, root).count_largest_slice(list_first_page()) <= MAX_VISITED
+
+
+async def test_point_in_time_query_stops_listing_nodes_at_its_limit(
+    root: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(history, "MAX_HISTORICAL_NODES", 2)
+    visits = Visits(monkeypatch, root)
+
+    with pytest.raises(ServiceError, match="2 nodes"):
+        await history.read_past_columns(root.replica, DOMAINS, 0)
+
+    assert visits.take_count() <= MAX_VISITED
+
+
+async def test_availability_report_lists_nodes_in_slices(
+    root: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(availability_api, "NAMES_PER_SLICE", SLICE_SIZE)
+    monkeypatch.setattr(availability_api, "SLICE_SIZE", SLICE_SIZE)
+    request = availability_pb2.ReportAvailabilityRequest()
+    request.start_time.FromSeconds(int(time.time()) - 5)
+
+    async def read_report() -> None:
+        replies = [reply async for reply in root.stub.ReportAvailability(request)]
+        assert replies[-1].summary.nodes == NODE_COUNT
+
+    assert 0 < await Visits(monkeypatch, root).count_largest_slice(read_report()) <= MAX_VISITED
