@@ -4,6 +4,8 @@ relevant nodes. Enrollments are evicted too, because every node has one.
 
 from __future__ import annotations
 
+import hashlib
+
 from controller.fleet.lifecycle.evidence import is_stable
 from federation.events.aspects import (
     ACTUAL_STATE,
@@ -17,7 +19,7 @@ from federation.events.aspects import (
 from federation.events.codec import Write
 from federation.state.state import FederationState
 from federation.state.table import Aspects
-from souverix.v1 import enrollment_pb2, lifecycle_pb2, node_pb2, tpm_pb2
+from souverix.v1 import enrollment_pb2, lifecycle_pb2, node_pb2, observation_pb2, tpm_pb2
 
 #: The node exists, and this domain is its home.
 IS_HOME = 1
@@ -43,6 +45,10 @@ MAY_NEED_REVIEW = 64
 
 #: The node has been deleted, and its last inventory refers to blobs.
 HAD_BLOBS = 128
+
+#: The node index has no row for a node that was deleted or has moved away. The remaining bits of its flags therefore
+#: contain a hash of its blob references, so that nodes with the same blobs can be grouped without reading them.
+BLOBS_HASH_SHIFT = 8
 
 
 def compute_flags(domain: str, aspects: Aspects) -> int:
@@ -78,9 +84,17 @@ def compute_flags(domain: str, aspects: Aspects) -> int:
         flags |= MAY_TRANSITION
     if inventory and inventory[0].body_as(INVENTORY).blobs:
         flags |= HAD_BLOBS if is_deleted else HAS_BLOBS
+        if not flags & IS_HOME:
+            flags |= _hash_blobs(inventory[0].body_as(INVENTORY)) << BLOBS_HASH_SHIFT
     if LINK_STATE in aspects:
         flags |= HAS_LINK
     return flags
+
+
+def _hash_blobs(inventory: observation_pb2.Inventory) -> int:
+    """Returns a 48-bit hash, so that the flags and their checksum fit into SQLite integers."""
+    digests = [(blob.digest, [chunk.digest for chunk in blob.chunks]) for blob in inventory.blobs]
+    return int.from_bytes(hashlib.blake2b(repr(digests).encode(), digest_size=6).digest())
 
 
 def may_change_flags(

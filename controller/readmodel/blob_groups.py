@@ -2,17 +2,17 @@
 
 Nodes that were installed from the same image reference the same package list and SBOM, so they have the same value in
 the `blobs_hash` column. Reading one of them gives the references of all. A group never spans domains, so a child cannot
-affect another domain by finding a hash collision.
+affect another domain by finding a hash collision. Evicted nodes without a row are grouped by the hash in their flags.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 import numpy as np
 
-from controller.fleet.node_flags import HAD_BLOBS, HAS_BLOBS, list_flagged
+from controller.fleet.node_flags import BLOBS_HASH_SHIFT, HAD_BLOBS, HAS_BLOBS, list_flagged
 from controller.readmodel.columns import READ, NodeColumns
 from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.node_summary import hash_blob_references
@@ -58,7 +58,7 @@ def iter_blob_groups(
     """Yields groups that cover a domain's nodes with blobs, reading about one node per group.
 
     The caller may wait between groups. Inventories that arrive meanwhile may be omitted. So may deleted nodes, unless
-    `include_deleted` is set, which costs one read for each of them.
+    `include_deleted` is set.
     """
     subjects, columns = state.table.subjects.get((domain, "nodes")), nodes.columns
     if not subjects:
@@ -78,15 +78,35 @@ def iter_blob_groups(
         if blobs_hash := hashes.item(indexes[0]):
             inventories = read_shared_inventories(state, columns, domain, rows[indexes], blobs_hash)
             yield BlobGroup(inventories, _iter_subjects(columns, rows[indexes]))
-    for subject in sorted(ungrouped):
-        yield BlobGroup(read_inventories(state, domain, subject), iter([subject]))
+    yield from _group_by_flags(state, domain, sorted(ungrouped))
 
 
 def iter_deleted_nodes(state: FederationState, domain: str) -> Iterator[BlobGroup]:
-    """Yields a group for each deleted node that `iter_blob_groups` omits. The caller may wait between groups."""
+    """Yields groups of the deleted nodes that `iter_blob_groups` omits. The caller may wait between groups."""
     flagged = list_flagged(state, domain, HAD_BLOBS)
-    for subject in [name for name in flagged if state.table.mark(domain, name) is not None]:
-        yield BlobGroup(read_inventories(state, domain, subject), iter([subject]))
+    evicted = (name for name in flagged if state.table.mark(domain, name) is not None)
+    yield from _group_by_flags(state, domain, evicted)
+
+
+def _group_by_flags(
+    state: FederationState, domain: str, subjects: Iterable[str]
+) -> Iterator[BlobGroup]:
+    """Groups nodes by the blob hash in their flags. A node without that hash forms its own group."""
+
+    def get_hash(subject: str) -> int:
+        return (state.table.mark(domain, subject) or 0) >> BLOBS_HASH_SHIFT
+
+    subjects_by_hash: dict[int, list[str]] = {}
+    for subject in subjects:
+        subjects_by_hash.setdefault(get_hash(subject), []).append(subject)
+    for blobs_hash, members in subjects_by_hash.items():
+        for index, subject in enumerate(members):
+            inventories = read_inventories(state, domain, subject)
+            # A node that has changed while the caller waited cannot represent the others.
+            if blobs_hash and get_hash(subject) == blobs_hash:
+                yield BlobGroup(inventories, iter(members[index:]))
+                break
+            yield BlobGroup(inventories, iter([subject]))
 
 
 def _iter_subjects(columns: NodeColumns, rows: Rows) -> Iterator[str]:

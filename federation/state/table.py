@@ -212,7 +212,7 @@ class SubjectTable:
         """Evicts a subject's aspects from memory, and returns whether the subject is now cold.
 
         The store must already have the current aspects. A subject with concurrent values is not evicted, because its
-        winner may still change and open conflicts are read often. `mark` must be between 0 and 255, because CPython
+        winner may still change and open conflicts are read often. Most marks should be below 256, because CPython
         shares these small integers and they use no extra memory.
         """
         aspects = self.get_if_hot(domain, subject)

@@ -13,12 +13,14 @@ import pytest
 from controller.errors.exceptions import ServiceError
 from controller.features.domains import availability_api
 from controller.features.nodes.watched_reachability import WatchedReachability
+from controller.readmodel.blob_groups import iter_blob_groups
 from controller.rpc import history, watches
 from controller.scheduling import sliced_scan
 from controller.sync.bundle import required_content
 from federation.events import aspects
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
+from federation.writes.proposal import Proposal
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, availability_pb2, enrollment_pb2, node_pb2
 from tests.federation_fixture import ROOT
@@ -124,6 +126,40 @@ async def test_blob_of_a_deleted_node_stays_downloadable_after_eviction(root: Co
     replies = root.stub.DownloadBlob(node_pb2.DownloadBlobRequest(digest=digest))
 
     assert [reply.data async for reply in replies] == [b"a", b"b"]
+
+
+async def test_deleted_nodes_with_the_same_blobs_are_read_once(
+    root: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # With this many nodes, a plain sum of their flags would overflow the store's totals.
+    digests = {f"nodes/d{number:03}": sha256_digest(bytes(number % 3)) for number in range(300)}
+
+    def write_deleted_nodes(proposal: Proposal) -> None:
+        for subject, digest in digests.items():
+            inventory = aspects.INVENTORY.message(blobs=[{"name": "packages", "digest": digest}])
+            proposal.write(ROOT, subject, aspects.INVENTORY, inventory, principal="user:a")
+            proposal.write(
+                ROOT, subject, aspects.EXISTENCE, aspects.EXISTENCE.message(), principal="user:a"
+            )
+
+    await root.submit(write_deleted_nodes)
+    await root.clock.advance(seconds=10)
+    await evict_nodes(root)
+    visits = Visits(monkeypatch, root)
+
+    groups = iter_blob_groups(root.state, root.replica.nodes, ROOT, include_deleted=True)
+    first_group = next(groups)
+    # This node would have represented the second group.
+    await root.write(Key(ROOT, "nodes/d001", aspects.INVENTORY), aspects.INVENTORY.message())
+    del digests["nodes/d001"]
+
+    assert digests == {
+        subject: blob.digest
+        for group in (first_group, *groups)
+        for subject in group.subjects
+        for blob in group.inventories[0].body().blobs
+    }
+    assert visits.take_count() <= MAX_VISITED
 
 
 async def test_bundle_export_reads_nodes_in_slices(
