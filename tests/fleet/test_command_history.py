@@ -11,6 +11,7 @@ from federation.state.commands import CommandTable, Gap, ListedRow, RowKey
 from federation.state.table import Aspects
 from souverix.v1.command_pb2 import CancelCommandRequest, GetCommandRequest, ListCommandsRequest
 from tests.fleet.fleet import Fleet
+from tests.fleet.heap import measure_retained_bytes
 
 
 def ping(fleet: Fleet, nodes: str) -> str:
@@ -117,3 +118,24 @@ def test_an_air_gap_reads_only_unconfirmed_commands(
 
     assert "2 changes waiting" in root.ctl("describe domain island").out
     assert read == {cancelled, issued}
+
+
+def test_an_air_gap_caches_only_the_totals_of_unconfirmed_commands(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root, site = fleet.root, fleet.add_air_gapped_controller("island", fleet.root)
+    root.send_bundle(site)
+    fleet.add_node("pump", site).stop()
+    site.send_bundle(root)
+    sizes = []
+    for count in (5, 10):
+        for _ in range(5):
+            ping(fleet, "pump")
+        assert f"{count} changes waiting" in root.ctl("describe domain island").out
+        retained = measure_retained_bytes()
+        sizes.append(sum(retained[name] for name in retained if name.startswith("PendingChanges.")))
+    read = record_read_commands(monkeypatch)
+
+    assert "10 changes waiting" in root.ctl("describe domain island").out
+    assert not read
+    assert 0 < sizes[1] <= sizes[0]

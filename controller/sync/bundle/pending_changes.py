@@ -4,13 +4,14 @@ A change is what a user would count: a request whose result is still current. Tw
 and so is a label on fifty nodes. Reports and other events that controllers write by themselves are not changes.
 
 The count is derived from the current state, so its cost does not grow with the length of the log. Commands are
-never deleted, so only the unconfirmed ones are read and cached.
+never deleted, so only the unconfirmed ones are read. A site may never confirm any, so only their totals are cached.
 """
 
 from __future__ import annotations
 
+import math
 import time
-from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Iterable, Iterator
 from itertools import chain, product
 from typing import Final, NamedTuple
 
@@ -31,14 +32,14 @@ from souverix.internal.v1 import bundle_pb2
 from souverix.trust.principals import is_member
 from souverix.v1 import connectivity_pb2
 
-#: Collections that affect only their own domain.
-_LOCAL_COLLECTIONS: Final = ("nodes", "commands", "relationships")
+#: Collections that affect only their own domain, other than commands.
+_LOCAL_COLLECTIONS: Final = ("nodes", "relationships")
 
 #: Collections that also affect the descendant domains. "revisions" and "stops" contain decisions about rollouts.
 _INHERITED_COLLECTIONS: Final = tuple(
     {aspect.options.write.collection for aspect in DECLARED}.union(
         ("revocations", "revisions", "stops")
-    ).difference(("", *_LOCAL_COLLECTIONS))
+    ).difference(("", "commands", *_LOCAL_COLLECTIONS))
 )
 
 #: How much two measurements of the same contact with a peer can differ.
@@ -54,6 +55,15 @@ class _Change(NamedTuple):
     sequence: int
     #: Identifies the request. Requests without an ID are told apart by their commit.
     request: tuple[str, str | int]
+
+
+class _Totals(NamedTuple):
+    """Summarizes the unconfirmed changes of one air gap."""
+
+    waiting_count: int
+    exported_count: int
+    #: The commit time of the oldest waiting change, or infinity if there is none.
+    oldest_waiting_ms: float
 
 
 def get_peer_positions(
@@ -75,6 +85,8 @@ class PendingChanges:
         self._handover = handover
         #: By domain and collection: a version, and the changes at that version.
         self._cache: dict[tuple[str, str], tuple[object, list[_Change]]] = {}
+        #: By `Hop.domain`: a version, and the totals at that version.
+        self._totals: dict[str, tuple[object, _Totals]] = {}
 
     async def count(self, hop: Hop) -> connectivity_pb2.AirGap:
         """Returns the fields about the changes that have yet to cross `hop`, which only its exporter's leader sets."""
@@ -87,14 +99,12 @@ class PendingChanges:
             max(history.exported_incarnation, FIRST_INCARNATION) != self._replica.incarnation
         )
         forgotten_ms = self._get_forgotten_session_ms(hop, history)
-        waiting, exported = set[object](), set[object]()
-        async for change in self._iter_unconfirmed(hop):
-            is_exported = change.offset < history.exported_counter
-            if is_restored or (not is_exported and change.commit_ms <= forgotten_ms):
-                return connectivity_pb2.AirGap(changes_unknown_until_export=True)
-            (exported if is_exported else waiting).add(change.request)
+        totals = await self._compute_totals(hop, history.exported_counter)
+        has_changes = totals.waiting_count or totals.exported_count
+        if (is_restored and has_changes) or totals.oldest_waiting_ms <= forgotten_ms:
+            return connectivity_pb2.AirGap(changes_unknown_until_export=True)
         changes = connectivity_pb2.PendingChanges(
-            waiting_count=len(waiting), exported_count=len(exported - waiting)
+            waiting_count=totals.waiting_count, exported_count=totals.exported_count
         )
         return connectivity_pb2.AirGap(changes=changes)
 
@@ -112,57 +122,91 @@ class PendingChanges:
         end_ms = now_ms if end_ms is None else end_ms
         return end_ms + _CONTACT_MARGIN_MS if end_ms > known_ms + _CONTACT_MARGIN_MS else 0
 
-    async def _iter_unconfirmed(self, hop: Hop) -> AsyncIterator[_Change]:
-        """Yields the changes from this side of a link that concern the far side, unless it has acknowledged them."""
+    async def _compute_totals(self, hop: Hop, exported_offset: int) -> _Totals:
+        """Counts the changes from this side of a link that concern the far side, unless it has acknowledged them."""
         state = self._replica.state
         tree = state.authority
         positions = get_peer_positions(state, self._links, self._handover.ledger, hop.far)
         is_site = self._replica.config.controller.domain == hop.domain
+
+        def is_unconfirmed(stream: StreamId, sequence: int) -> bool:
+            if sequence <= positions.get(stream, 0):
+                return False
+            # The far side has its own changes, even if the ledger has lost its acknowledgement.
+            writer_domain = tree.find_domain_served_by(stream.origin.controller) or ""
+            return tree.is_within(writer_domain, hop.domain) == is_site
+
         ancestors = () if is_site else (tree.get_path(hop.domain) or ())[:-1]
         subtree = tree.list_subtree(hop.domain)
         scopes = chain(
             product(subtree, _LOCAL_COLLECTIONS),
             product((*ancestors, *subtree), _INHERITED_COLLECTIONS),
         )
-        async for scope in iter_in_slices(scopes):
-            if not any(state.iter_subjects(*scope)):
-                continue
-            async for change in iter_in_slices(await self._list_changes(*scope, positions)):
-                if change.sequence <= positions.get(change.stream, 0):
-                    continue
-                # The far side has its own changes, even if the ledger has lost its acknowledgement.
-                writer_domain = tree.find_domain_served_by(change.stream.origin.controller) or ""
-                if tree.is_within(writer_domain, hop.domain) == is_site:
+        resource_changes = [
+            change
+            async for scope in iter_in_slices(scopes)
+            if any(state.iter_subjects(*scope))
+            async for change in iter_in_slices(await self._list_changes(*scope))
+            if is_unconfirmed(change.stream, change.sequence)
+        ]
+        control_streams = [
+            (stream, positions.get(stream, 0), state.streams[stream].applied)
+            for stream in state.stream_directory.list_streams(subtree)
+            if stream.lane is Lane.CONTROL
+        ]
+        version = exported_offset, control_streams, resource_changes
+        if (cached := self._totals.get(hop.domain)) is not None and cached[0] == version:
+            return cached[1]
+
+        async def iter_unconfirmed() -> AsyncIterator[_Change]:
+            async for resource_change in iter_in_slices(resource_changes):
+                yield resource_change
+            async for change in _iter_command_changes(state, control_streams):
+                if is_unconfirmed(change.stream, change.sequence):
                     yield change
 
-    async def _list_changes(
-        self, domain: str, collection: str, positions: Mapping[StreamId, int]
-    ) -> list[_Change]:
-        """Returns the latest change of each resource in a collection. May omit the changes up to `positions`."""
+        totals = await _sum_changes(iter_unconfirmed(), exported_offset)
+        self._totals[hop.domain] = version, totals
+        return totals
+
+    async def _list_changes(self, domain: str, collection: str) -> list[_Change]:
+        """Returns the latest change of each resource in a collection."""
         state = self._replica.state
-        starts = {
-            stream.origin: positions.get(stream, 0)
-            for stream in state.stream_directory.list_streams([domain])
-            if collection == "commands" and stream.lane is Lane.CONTROL
-        }
-        version = _get_version(state, domain, collection), starts
+        version = _get_version(state, domain, collection)
         cached_version, changes = self._cache.get((domain, collection), (None, []))
         if version != cached_version:
-            subjects: Iterable[str]
-            if collection == "commands":
-                subjects = chain.from_iterable(
-                    state.table.commands.iter_written_after(domain, origin, sequence)
-                    for origin, sequence in starts.items()
-                )
-            else:
-                subjects = list(state.iter_subjects(domain, collection))
             changes = [
                 change
-                async for subject in iter_in_slices(subjects)
+                async for subject in iter_in_slices(list(state.iter_subjects(domain, collection)))
                 if (change := max(_iter_changes(state, domain, subject), default=None))
             ]
             self._cache[domain, collection] = version, changes
         return changes
+
+
+async def _iter_command_changes(
+    state: FederationState, ranges: Iterable[tuple[StreamId, int, int]]
+) -> AsyncIterator[_Change]:
+    """Yields the latest change of each command in ranges of (stream, confirmed sequence, applied sequence)."""
+    async for stream, confirmed, applied in iter_in_slices(ranges):
+        if confirmed >= applied:
+            continue
+        subjects = state.table.commands.iter_written_after(stream.domain, stream.origin, confirmed)
+        async for subject in iter_in_slices(subjects):
+            if change := max(_iter_changes(state, stream.domain, subject), default=None):
+                yield change
+
+
+async def _sum_changes(changes: AsyncIterator[_Change], exported_offset: int) -> _Totals:
+    """Counts distinct requests. A request is waiting if any of its changes is at or after `exported_offset`."""
+    waiting, exported, oldest_waiting_ms = set[object](), set[object](), math.inf
+    async for change in changes:
+        if change.offset < exported_offset:
+            exported.add(change.request)
+        else:
+            waiting.add(change.request)
+            oldest_waiting_ms = min(oldest_waiting_ms, change.commit_ms)
+    return _Totals(len(waiting), len(exported - waiting), oldest_waiting_ms)
 
 
 def _get_version(state: FederationState, domain: str, collection: str) -> object:
