@@ -42,8 +42,7 @@ class MemoryStore:
     def restored(self, fresh: FederationState) -> FederationState:
         """Fills a new state from the store, and follows it from then on."""
         numbers = restore(fresh, self.parts, self.load_page)
-        for domain, subject in self.rows:
-            fresh.table.put_cold(domain, subject)
+        fresh.table.put_stored((domain, subject, 0) for domain, subject in self.rows)
         self.follow(fresh)
         assert self._recorder is not None
         self._recorder.mark_stored(numbers)

@@ -201,12 +201,28 @@ class SubjectTable:
         if not self._cold.replace_report(domain, previous, report):
             self._load(domain, report.subject)[ACTUAL_STATE] = (report,)
 
-    def put_cold(self, domain: str, subject: str, mark: int = 0) -> None:
-        """Registers a subject whose aspects are in the store."""
-        subjects = self._by_domain.setdefault(domain, {})
-        if subject not in subjects:
-            subjects[subject] = mark
-            self._index_subject(domain, subject)
+    def put_stored(self, rows: Iterable[tuple[str, str, Aspects | int]]) -> None:
+        """Registers stored subjects, given as (domain, subject, aspects or mark). Known subjects are skipped.
+
+        A restart passes every node, so the indexes are looked up only once for each domain and kind.
+        """
+        domains_of_subject = self.domains_of_subject
+        cache: dict[
+            tuple[str, str], tuple[dict[str, Aspects | int], list[str], tuple[str, ...]]
+        ] = {}
+        for domain, subject, entry in rows:
+            key = domain, subject.partition("/")[0]
+            is_new = subject not in domains_of_subject
+            if is_new and (indexes := cache.get(key)):
+                entries, subjects, domains = indexes
+                entries[subject] = entry
+                subjects.append(subject)
+                domains_of_subject[subject] = domains
+            elif subject not in (entries := self._by_domain.setdefault(domain, {})):
+                entries[subject] = entry
+                self._index_subject(domain, subject)
+                if is_new:
+                    cache[key] = entries, self.subjects[key], domains_of_subject[subject]
 
     def evict(self, domain: str, subject: str, mark: int = 0) -> bool:
         """Evicts a subject's aspects from memory, and returns whether the subject is now cold.

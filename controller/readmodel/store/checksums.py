@@ -35,6 +35,12 @@ _TERMS = {
     "column_parts": "{row}.checksum",
 }
 
+#: A subject's contribution to the total, for a caller that scans the table anyway.
+SUBJECT_TERM = _TERMS["subjects"].format(row="subjects")
+
+#: The tables that `verify_subject_totals` scans in addition to `subjects`.
+SUBJECT_DETAIL_TABLES = ("commands", "reports_pointers", "column_parts")
+
 TOTALS_SCHEMA = (
     f"CREATE TABLE totals ({', '.join(f'{table} INTEGER DEFAULT 0' for table in _TERMS)}) STRICT;"
 )
@@ -53,7 +59,12 @@ def track_totals(connection: sqlite3.Connection) -> None:
 
 def verify_subject_totals(connection: sqlite3.Connection) -> None:
     """Raises `CorruptStore` if a subject, command, report or column part is missing or outdated. Runs in SQLite."""
-    for table in ("subjects", "commands", "reports_pointers", "column_parts"):
+    verify_totals(connection, "subjects", *SUBJECT_DETAIL_TABLES)
+
+
+def verify_totals(connection: sqlite3.Connection, *tables: str) -> None:
+    """Scans the tables, and raises `CorruptStore` if a row is missing or outdated."""
+    for table in tables:
         term = _TERMS[table].format(row=table)
         [(total,)] = connection.execute(f"SELECT ifnull(sum({term}), 0) FROM {table}")  # noqa: S608 constants
         verify_total(connection, table, total)

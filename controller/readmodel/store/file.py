@@ -16,8 +16,9 @@ Every read verifies checksums (see `checksums`), and raises one of `CORRUPTION_E
 
 from __future__ import annotations
 
+import json
 import sqlite3
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from itertools import chain, repeat
 from operator import xor
@@ -111,6 +112,18 @@ _LINK = "ifnull(link, x''), link_checksum"
 _HISTORY = "ifnull(history, x''), history_checksum"
 _RING_VALUE = f"ifnull(data, x''), ifnull(checksum, {_SEED})"
 
+#: Returns a page as one array per column, which is much faster to fetch than a Python tuple per row.
+_STARTUP_PAGE = f"""
+SELECT json_group_array(id), json_group_array(domain), json_group_array(subject), json_group_array(seed),
+    json_group_array(mark), json_group_array(id) FILTER (WHERE pinned), sum(term)
+FROM (
+    SELECT id, domain, subject, {_SEED} AS seed, mark, pinned, {checksums.SUBJECT_TERM} AS term
+    FROM subjects WHERE id > ? ORDER BY id LIMIT ?
+)
+"""  # noqa: S608 constants
+
+_GET_ASPECTS = f"SELECT {_ASPECTS} FROM (VALUES {{rows}}) CROSS JOIN subjects ON id = column1"  # noqa: S608 constants
+
 #: Skips the subjects whose history is empty and intact, such as new nodes.
 _GET_HISTORIES = f"""
 SELECT domain, subject, {_HISTORY} FROM (VALUES {{rows}}) CROSS JOIN subjects ON domain = column1 AND subject = column2
@@ -167,15 +180,14 @@ class StoredSubject(NamedTuple):
     flags: int
 
 
-class IndexRow(NamedTuple):
-    """The data that is read for every subject at startup."""
+class StartupPage(NamedTuple):
+    """The data that is read at startup for consecutive subjects, by column."""
 
-    id: int
-    domain: str
-    subject: str
-    mark: int
-    #: All current aspects, packed. None for a subject that is not loaded into memory.
-    aspects: bytes | None
+    domains: Sequence[str]
+    subjects: Sequence[str]
+    marks: Sequence[int]
+    #: The packed aspects of the subjects that stay in memory, by position in the page.
+    pinned: Mapping[int, bytes]
 
 
 class _EncodedSubject(NamedTuple):
@@ -284,6 +296,8 @@ class StoreFile:
 
     def open(self, provenance: Provenance) -> LogPosition | None:
         """Opens the file, recreating it if it has a different format or provenance.
+
+        The subjects are not verified until `iter_startup_pages` or `scrub` has finished.
 
         Returns:
             The log position that the file reflects, or None if the file is empty.
@@ -397,16 +411,22 @@ class StoreFile:
         """Returns a stream index page. This is a point read; see `read_index_page` for errors."""
         return read_index_page(self._connections.reader, self._codec.reader, name)
 
-    def index(self, after_id: int, limit: int) -> list[IndexRow]:
-        """Returns a page of subjects, in the order in which they were added."""
-        columns = f"mark, iif(pinned, aspects, x''), iif(pinned, aspects_checksum, {_SEED})"
-        if (page := self._read_page(columns, after_id, limit)) is None:
-            return []
-        marks, values, value_checksums = page.columns
-        checksums.verify_column("subjects", values, page.seeds, value_checksums)
-        unpack = self._codec.writer.unpack
-        aspects = [unpack(value) if value else None for value in values]
-        return list(map(IndexRow, page.ids, page.domains, page.subjects, marks, aspects))
+    def iter_startup_pages(self, page_rows: int) -> Iterator[StartupPage]:
+        """Yields all subjects in the order in which they were added, and then verifies the table's total."""
+        connection, total = self._connections.writer, 0
+        for after_id in range(0, self._subject_count, page_rows):
+            [(*arrays, page_total)] = connection.execute(_STARTUP_PAGE, (after_id, page_rows))
+            page = self._verify_page(map(json.loads, arrays), after_id, page_rows)
+            total += page_total
+            marks, pinned_ids = page.columns
+            values = read_rows(connection, _GET_ASPECTS, zip(pinned_ids))
+            pinned: dict[int, bytes] = {}
+            for row_id, (packed, checksum) in zip(pinned_ids, values, strict=True):
+                position = row_id - after_id - 1
+                checksums.verify(page.subjects[position], packed, page.seeds[position], checksum)
+                pinned[position] = self._codec.writer.unpack(packed)
+            yield StartupPage(page.domains, page.subjects, marks, pinned)
+        checksums.verify_total(connection, "subjects", total)
 
     def links(self, domain: str, subjects: Sequence[str]) -> dict[str, bytes]:
         """Returns each subject's link event, which is empty if it has none. Raises `KeyError` if a row is lost."""
@@ -425,25 +445,29 @@ class StoreFile:
         """Yields the name and data of each part of the read model's checkpoint, sorted by name."""
         return column_parts.read_column_parts(self._connections.writer)
 
-    def _read_page(
-        self, columns: str, after_id: int, limit: int, join: str = ""
-    ) -> _SubjectPage | None:
+    def _read_page(self, columns: str, after_id: int, limit: int, join: str) -> _SubjectPage | None:
         """Reads columns of the next subjects, or returns None at the end. Raises `CorruptStore` if a row is lost."""
-        expected_ids = tuple(range(after_id + 1, min(after_id + limit, self._subject_count) + 1))
-        if not expected_ids:
+        if after_id >= self._subject_count:
             return None
         rows = self._connections.writer.execute(
             f"SELECT subjects.id, domain, subject, {_SEED}, {columns} FROM subjects {join}"  # noqa: S608 constants
             " WHERE subjects.id > ? ORDER BY subjects.id LIMIT ?",
             (after_id, limit),
         )
-        ids, domain_ids, subjects, stored_seeds, *values = zip(*rows, strict=True)
-        if ids != expected_ids:
+        return self._verify_page(zip(*rows, strict=True), after_id, limit)
+
+    def _verify_page(
+        self, columns: Iterable[Sequence[Any]], after_id: int, limit: int
+    ) -> _SubjectPage:
+        """Verifies the first four columns of a page: ID, domain, subject and seed. Raises `CorruptStore`."""
+        ids, domain_ids, subjects, stored_seeds, *values = columns
+        if list(ids) != list(range(after_id + 1, min(after_id + limit, self._subject_count) + 1)):
             raise CorruptStore("table subjects has missing or duplicate rows")
         names = {number: name for name, number in self._domains.items()}
         domains = list(map(names.__getitem__, domain_ids))
         seeds = checksums.subject_seeds(domains, subjects)
-        checksums.verify_column("keys", repeat(b""), seeds, stored_seeds)
+        if seeds != list(stored_seeds):
+            raise CorruptStore("checksum mismatch in the stored keys")
         return _SubjectPage(ids, domains, subjects, seeds, values)
 
     def verify_structure(self) -> None:
@@ -593,7 +617,7 @@ class StoreFile:
         meta = self._load_metadata()
         if meta.get("grounds") != repr(tuple(provenance)).encode() or "log_hash" not in meta:
             return None
-        checksums.verify_subject_totals(self._connections.writer)
+        checksums.verify_totals(self._connections.writer, *checksums.SUBJECT_DETAIL_TABLES)
         self._subject_count = self._count_subjects()
         return LogPosition(int.from_bytes(meta["next_offset"], "big"), meta["log_hash"])
 

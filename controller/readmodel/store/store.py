@@ -552,17 +552,12 @@ class Store:
         )
         parts = await self._run_in_thread(self._file.parts)
         stream_numbers = restore(restored_state, parts, self._load_index_page)
-        after = 0
-        while rows := await self._run_in_thread(
-            lambda after=after: self._file.index(after, PAGE_ROWS)  # type: ignore[misc]
-        ):
-            for row in rows:
-                if row.aspects is None:
-                    restored_state.table.put_cold(row.domain, row.subject, row.mark)
-                else:
-                    aspects = unpack_aspects(row.aspects, restored_state.decoder)
-                    restored_state.table.mutable_aspects(row.domain, row.subject).update(aspects)
-            after = rows[-1].id
+        pages = self._file.iter_startup_pages(PAGE_ROWS)
+        while page := await self._run_in_thread(lambda: next(pages, None)):
+            entries: list[Aspects | int] = list(page.marks)
+            for position, packed in page.pinned.items():
+                entries[position] = unpack_aspects(packed, restored_state.decoder)
+            restored_state.table.put_stored(zip(page.domains, page.subjects, entries, strict=True))
         for name, fold in self._folds.items():
             if f"{FOLD}/{name}" in parts:
                 fold.restore(parts[f"{FOLD}/{name}"])

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import random
 from collections.abc import Sequence
 
 import pytest
@@ -115,7 +116,7 @@ def test_unknown_subject_cannot_be_evicted(table: SubjectTable) -> None:
 
 def test_evicted_subject_is_reported_as_lost_without_a_store() -> None:
     table = SubjectTable()
-    table.put_cold(ZONE, NODE)
+    table.put_stored([(ZONE, NODE, 0)])
     with pytest.raises(CorruptStore, match="nodes/n1 in domain edge-a1 was evicted"):
         table.siblings(SPEC)
 
@@ -123,10 +124,10 @@ def test_evicted_subject_is_reported_as_lost_without_a_store() -> None:
 def test_subjects_added_as_cold_are_indexed_like_written_ones(
     table: SubjectTable, shelf: Shelf
 ) -> None:
-    table.put_cold(ZONE, NODE)
-    table.put_cold(ZONE, NODE)
-    table.put_cold("region-a", NODE)
-    table.put_cold("region-a", "policies/p1")
+    table.put_stored([(ZONE, NODE, 0)])
+    table.put_stored([(ZONE, NODE, 0)])
+    table.put_stored([("region-a", NODE, 0)])
+    table.put_stored([("region-a", "policies/p1", 0)])
     shelf.held[ZONE, NODE] = {NODE_SPEC: (write(3),)}
     assert table.subjects == {
         (ZONE, "nodes"): [NODE],
@@ -140,7 +141,7 @@ def test_subjects_added_as_cold_are_indexed_like_written_ones(
 def test_subjects_of_equal_domains_share_their_tuple(table: SubjectTable) -> None:
     for number in range(3):
         for domain in ("region-a", ZONE):
-            table.put_cold(domain, f"nodes/n{number}")
+            table.put_stored([(domain, f"nodes/n{number}", 0)])
     assert len({id(domains) for domains in table.domains_of_subject.values()}) == 1
 
 
@@ -168,3 +169,25 @@ def test_scan_reads_cold_subjects_once_and_hot_subjects_from_memory() -> None:
     ahead = StateScan(root.state, ["policies/p1", "policies/p2", "policies/unknown"])
     assert ahead.winner(key) == scan.winner(key)
     assert (shelf.loads, shelf.glances) == (0, 2)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_page_of_stored_subjects_is_indexed_like_individual_writes(seed: int) -> None:
+    choose = random.Random(seed).choice
+    keys = [
+        (choose("abc"), f"{choose(['nodes', 'enrollments'])}/{choose(range(30))}")
+        for _ in range(100)
+    ]
+    written, restored = SubjectTable(), SubjectTable()
+    for mark, key in enumerate(keys):
+        if written.mark(*key) is None:
+            written.mutable_aspects(*key)
+            written.evict(*key, mark)
+
+    restored.put_stored((*key, mark) for mark, key in enumerate(keys))
+
+    assert [restored.mark(*key) for key in keys] == [written.mark(*key) for key in keys]
+    assert restored.subjects == written.subjects
+    assert restored.domains_of_kind == written.domains_of_kind
+    assert restored.domains_of_subject == written.domains_of_subject
+    assert restored.shared_nodes == written.shared_nodes

@@ -38,6 +38,9 @@ def execute(path: Path, statement: str) -> None:
         "DELETE FROM parts WHERE name = 'authority'",
         "UPDATE subjects SET subject = 'nodes/n7' WHERE subject = 'nodes/n1'",
         "UPDATE subjects SET mark = mark + 1 WHERE subject = 'nodes/n1'",
+        "UPDATE subjects SET history_checksum = 0 WHERE subject = 'nodes/n1'",
+        "UPDATE subjects SET aspects = x'00' WHERE subject = 'policies/p'",
+        "DELETE FROM subjects",
         "UPDATE domains SET name = 'other'",
         "UPDATE reports_pointers SET entry = entry - 1",
     ],
@@ -71,6 +74,19 @@ async def test_later_damage_is_found_when_a_node_is_loaded(
 
     with pytest.raises(StoreFileCorrupt):
         replica.store.load(ROOT, "nodes/n1")
+    await replica.store.close()
+
+
+@pytest.mark.parametrize("page_rows", [1, 2, 3])
+async def test_intact_store_is_restored_across_page_boundaries(
+    path: Path, log: Log, monkeypatch: pytest.MonkeyPatch, page_rows: int
+) -> None:
+    monkeypatch.setattr("controller.readmodel.store.store.PAGE_ROWS", page_rows)
+    await store_version(path, log, "1")
+
+    replica = Opened(path, log)
+    assert await replica.open() > 0
+    assert contents(replica.state) == contents(log.controller.state)
     await replica.store.close()
 
 
