@@ -176,14 +176,14 @@ class NodeColumns:
     def reserve(self, rows: int) -> None:
         """Grows the capacity to at least `rows` rows."""
         self.ids.reserve(rows)
-        missing_rows = rows - len(self._columns["present"])
-        if missing_rows <= 0:
+        capacity = len(self._columns["present"])
+        if rows <= capacity:
             return
         for name, column in self._columns.items():
-            padding = np.zeros(missing_rows, column.dtype)
-            if name in NUMERIC_COLUMNS:
-                padding.fill(NUMERIC_COLUMNS[name][1])
-            self._columns[name] = np.concatenate([column, padding])
+            grown = self._columns[name] = np.zeros(rows, column.dtype)
+            grown[:capacity] = column
+            if name in NUMERIC_COLUMNS and (empty := NUMERIC_COLUMNS[name][1]):
+                grown[capacity:] = empty
 
     def column(self, name: str, rows: Rows = slice(None)) -> Column:
         """Returns the selected rows of a column. If `rows` is a slice, the result shares memory with the column."""
