@@ -74,6 +74,8 @@ class MemoryStore:
             self.commands.update(
                 (format_row_key(group, name), aspects) for name, aspects in rows.items()
             )
+        for key in changes.balances:
+            self.commands.pop(key, None)
         self._state.table.commands.mark_saved()
         for subject in self._dirty:
             aspects = self._state.table.get_if_hot(*subject)

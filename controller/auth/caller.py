@@ -49,6 +49,8 @@ class Caller(NamedTuple):
     #: A controller on the request's path that is recovering from a restore, and was not shown its restore proof. That
     #: controller may have forgotten the caller's revocation. Empty if there is none.
     unproven_at: str = ""
+    #: Whether a read must fail instead of returning data that may be stale.
+    requires_current: bool = False
 
     def require_restore_proof(self, action: str) -> None:
         """Raises `RestoreProofRequired` if `unproven_at` is set. `action` is a verb phrase for the error message."""

@@ -34,7 +34,7 @@ from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment.tokens import redact_tokens
 from controller.pki.restore_proof import is_restore_proof
 from controller.replica.replica import Replica
-from controller.rpc.current_reads import ReadFreshnessChecker, report_index_lag
+from controller.rpc.current_reads import READ_MODE_METADATA, ReadFreshnessChecker, report_index_lag
 from controller.rpc.request_fields import check_times, names_to_ids, reject_unknown_fields
 from controller.scheduling.time_slices import RPC_COUNTER
 from controller.scheduling.token_bucket import TokenBucket
@@ -98,6 +98,7 @@ def get_caller(context: grpc.aio.ServicerContext[Any, Any]) -> Caller:
         traceparent=current() or extract_trace_context(headers),
         justification=unquote(reason) if reason else "",
         client=str(client) if client in CLIENTS else "api",
+        requires_current=READ_MODE_METADATA in metadata,
     )
 
 

@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import re
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator
 from datetime import UTC, datetime
 from enum import StrEnum
 from typing import Any, Final
@@ -233,12 +233,6 @@ class ReadFreshnessChecker:
                 for domain in domains
             )
             domains |= set(filter(can_read, set().union(*subtrees)))
-        if inputs.command_targets:
-            commands = state.table.commands
-            if others := set(filter(can_read, commands.list_domains())) - domains:
-                subjects = {name for domain in domains for name in commands.iter_commands(domain)}
-                for subject in subjects:
-                    domains |= others.intersection(commands.find_domains(subject))
         return domains
 
     def _check_domains(
@@ -247,22 +241,7 @@ class ReadFreshnessChecker:
         """Rejects the read if data from a requested domain, or policies inherited from an ancestor, may be stale."""
         state, freshness = self._replica.state, get_current_freshness(self._replica)
         requested = self._find_input_domains(method, request, scope, can_read)
-        unreachable = sorted(freshness.unreachable_domains(sorted(requested)))
-        for domain in unreachable:
-            if stall := freshness.explain_stall(domain):
-                raise _build_stale_read_error(
-                    "NOT_CURRENT",
-                    [domain],
-                    f"{domain} {stall}, so its data may be stale; see `souverixctl get attention`, "
-                    "or allow stale reads",
-                )
-        if unreachable:
-            raise _build_stale_read_error(
-                "NOT_CURRENT",
-                unreachable,
-                f"data from {_abbreviate(unreachable)} may be stale {_explain_staleness(freshness, unreachable)}; "
-                "query the domain's own controller, or allow stale reads",
-            )
+        require_current_domains(freshness, requested)
         ancestors = sorted(
             freshness.unreachable_domains(
                 sorted(find_governing_ancestors(method, request, requested, state))
@@ -286,6 +265,26 @@ class ReadFreshnessChecker:
             f"replica {replica} cannot reach its event log and only has data up to {as_of}; connect "
             "to another replica, or allow stale reads",
             {"as_of_time": as_of},
+        )
+
+
+def require_current_domains(freshness: Freshness, domains: Iterable[str]) -> None:
+    """Raises `ServiceError` if the data from any of `domains` may be stale. The error names those domains."""
+    unreachable = sorted(freshness.unreachable_domains(sorted(domains)))
+    for domain in unreachable:
+        if stall := freshness.explain_stall(domain):
+            raise _build_stale_read_error(
+                "NOT_CURRENT",
+                [domain],
+                f"{domain} {stall}, so its data may be stale; see `souverixctl get attention`, "
+                "or allow stale reads",
+            )
+    if unreachable:
+        raise _build_stale_read_error(
+            "NOT_CURRENT",
+            unreachable,
+            f"data from {_abbreviate(unreachable)} may be stale {_explain_staleness(freshness, unreachable)}; "
+            "query the domain's own controller, or allow stale reads",
         )
 
 

@@ -45,6 +45,18 @@ def collect_targets(command: Mapping[Aspect, Siblings]) -> set[str]:
     return {node for write in command.get(COMMAND, ()) for node in write.unchecked_body().nodes}
 
 
+def has_all_targets(records: Iterable[Mapping[Aspect, Siblings]]) -> bool:
+    """Returns whether a command's records in all known domains name every target, whichever concurrent ones win."""
+    known_count, requests = 0, set[tuple[bytes, int]]()
+    for record in records:
+        facts = [
+            (write.request_digest, write.unchecked_body()) for write in record.get(COMMAND, ())
+        ]
+        known_count += min((len(fact.nodes) for _, fact in facts), default=0)
+        requests.update((digest, fact.target_count) for digest, fact in facts)
+    return len(requests) <= 1 and all(count <= known_count for _, count in requests)
+
+
 def collect_states(delivery: Mapping[Aspect, Siblings]) -> set[int]:
     """Returns the states of a delivery's concurrent records."""
     return {write.unchecked_body().state for write in delivery.get(DELIVERY, ())}

@@ -11,12 +11,14 @@ node n1 in the domain zone has these rows:
     domains commands/c7     zone
     failures zone           HOUR/commands/c7 (exists if a delivery became unsuccessful in that hour)
     issued zone             POSITION         (see `CommandTable.iter_newest`)
+    open zone               POSITION         (exists while a target in any domain is unfinished or unknown)
+    targeted zone n1        POSITION
     unfinished zone         commands/c7      the command's balance (see `command_progress`)
     unsuccessful zone c7    n1               (exists if the delivery has ever had an unsuccessful state)
     written zone ORIGIN     SEQ/commands/c7  (exists for the command's event and for its cancellation)
 
-A balance is deleted when it reaches zero, and other rows are never deleted. A changed row stays in memory until the
-store has saved it, or permanently without a store.
+Only `open` rows and balances that reach zero are deleted. A changed row stays in memory until the store has saved it,
+or permanently without a store.
 """
 
 from __future__ import annotations
@@ -36,6 +38,7 @@ from federation.state.command_progress import (
     collect_states,
     collect_targets,
     get_latest_update_ms,
+    has_all_targets,
     hash_nodes,
     is_finished,
 )
@@ -66,7 +69,7 @@ class CommandRows(NamedTuple):
 
     #: Values by group and name.
     values: Mapping[str, Mapping[str, _Values]]
-    #: A balance of zero deletes its row.
+    #: Zero deletes a row, whether or not that row has a balance.
     balances: Mapping[RowKey, int]
 
 
@@ -136,17 +139,32 @@ class CommandTable:
 
     def update_indexes(self) -> None:
         """Updates the indexes that depend on values. Call it at the end of each commit."""
+        to_recheck = set[str]()
         while self._unindexed:
             (domain, subject), before = self._unindexed.popitem()
             after = self.get_aspects(domain, subject)
             if _is_delivery(subject):
+                command = _get_command_subject(subject)
+                was_unfinished = command in self._load_balances(domain)
                 self._index_delivery(domain, subject, before, after)
+                has_changed = was_unfinished != (command in self._load_balances(domain))
+                if has_changed and not self._is_unfinished(command, ignored_domain=domain):
+                    to_recheck.add(command)
             else:
                 self._index_command(domain, subject, before, after)
+                to_recheck.add(subject)
+        for command in to_recheck:
+            self._index_open(command)
 
     def _index_command(self, domain: str, subject: str, before: _Values, after: _Values) -> None:
-        for position in _list_positions(subject, after):
-            self._add_name(f"issued {domain}", position)
+        if before.get(COMMAND) != after.get(COMMAND):
+            for position in _list_positions(subject, before):
+                self._remove_name(f"open {domain}", position)
+            for write in after.get(COMMAND, ()):
+                position = _format_position(subject, write.stamp)
+                self._add_name(f"issued {domain}", position)
+                for node in write.unchecked_body().nodes:
+                    self._add_name(f"targeted {domain} {node}", position)
         for write in (*after.get(COMMAND, ()), *after.get(COMMAND_CANCEL, ())):
             group = _get_written_group(domain, write.origin)
             self._add_name(group, _format_numbered(write.sequence, subject))
@@ -162,6 +180,31 @@ class CommandTable:
             self._add_name(f"unsuccessful {domain} {command_id}", node)
         if is_finished(collect_states(before)) != is_finished(states):
             self._toggle_nodes(domain, command, {node})
+
+    def _index_open(self, subject: str) -> None:
+        records = {
+            domain: self.get_aspects(domain, subject) for domain in self.find_domains(subject)
+        }
+        is_open = self._is_unfinished(subject) or not has_all_targets(records.values())
+        for domain, record in records.items():
+            group = f"open {domain}"
+            for position in _list_positions(subject, record):
+                if is_open:
+                    self._unsaved_balances.pop(format_row_key(group, position), None)
+                    self._add_name(group, position)
+                else:
+                    self._remove_name(group, position)
+
+    def _is_unfinished(self, subject: str, ignored_domain: str = "") -> bool:
+        return any(
+            domain != ignored_domain and subject in self._load_balances(domain)
+            for domain in self._iter_names(f"domains {subject}")
+        )
+
+    def _remove_name(self, group: str, name: str) -> None:
+        """Deletes an index row. Scans still return a saved row until the next checkpoint."""
+        self._unsaved.get(group, {}).pop(name, None)
+        self._unsaved_balances[format_row_key(group, name)] = 0
 
     def _add_name(self, group: str, name: str) -> None:
         self._unsaved.setdefault(group, {})[name] = {}
@@ -188,7 +231,7 @@ class CommandTable:
         """Returns the domains that have a command. For a delivery, only its command's domains are considered."""
         if not _is_delivery(subject):
             return tuple(self._iter_names(f"domains {subject}"))
-        domains = self.find_domains("/".join(subject.split("/")[:2]))
+        domains = self.find_domains(_get_command_subject(subject))
         return tuple(domain for domain in domains if self.get_aspects(domain, subject))
 
     def iter_commands(self, domain: str) -> Iterator[str]:
@@ -221,16 +264,29 @@ class CommandTable:
         yield from self.iter_commands(domain)
         yield from self.iter_deliveries(domain)
 
-    def iter_newest(self, in_scope: Callable[[str], bool], after: str = "") -> Iterator[str]:
+    def iter_newest(
+        self, in_scope: Callable[[str], bool], after: str = "", node: str = ""
+    ) -> Iterator[str]:
         """Yields the position of each command in the selected domains, newest first, starting behind `after`.
 
         A position is "{inverted timestamp}/{command ID}". A command has a record in each of its domains, and is listed
-        at the position of the newest one.
+        at the position of the newest one. If `node` is set, only the records that target this node count.
         """
+        index = "targeted" if node else "issued"
+        return self._iter_positions(index, in_scope, after, node)
+
+    def iter_open(self, in_scope: Callable[[str], bool], after: str = "") -> Iterator[str]:
+        """Like `iter_newest`, but skips the commands that are known to have finished in all their domains."""
+        return self._iter_positions("open", in_scope, after)
+
+    def _iter_positions(
+        self, index: str, in_scope: Callable[[str], bool], after: str, node: str = ""
+    ) -> Iterator[str]:
         # `after` comes from a client, so only its leading digits reach the store.
         start, seen = re.split("[^0-9]", after)[0], set[str]()
         domains = set(filter(in_scope, self.list_domains()))
-        scans = [self._iter_names(f"issued {domain}", start) for domain in domains]
+        suffix = f" {node}" if node else ""
+        scans = [self._iter_names(f"{index} {domain}{suffix}", start) for domain in domains]
         for position in heapq.merge(*scans):
             subject = COMMAND_PREFIX + position.partition("/")[2]
             if subject in seen:
@@ -238,7 +294,7 @@ class CommandTable:
             current = [
                 each
                 for domain in domains.intersection(self.find_domains(subject))
-                for each in _list_positions(subject, self.get_aspects(domain, subject))
+                for each in _list_positions(subject, self.get_aspects(domain, subject), node)
             ]
             if position in current:  # Otherwise, the record has been superseded.
                 seen.add(subject)
@@ -310,12 +366,20 @@ def _format_numbered(number: int, name: str = "") -> str:
     return f"{number:020d}/{name}"
 
 
-def _list_positions(subject: str, aspects: _Values) -> list[str]:
-    command_id = subject.removeprefix(COMMAND_PREFIX)
+def _format_position(subject: str, stamp: int) -> str:
+    return _format_numbered(_MAX_TIMESTAMP - stamp, subject.removeprefix(COMMAND_PREFIX))
+
+
+def _list_positions(subject: str, aspects: _Values, node: str = "") -> list[str]:
     return [
-        _format_numbered(_MAX_TIMESTAMP - write.stamp, command_id)
+        _format_position(subject, write.stamp)
         for write in aspects.get(COMMAND, ())
+        if not node or node in write.unchecked_body().nodes
     ]
+
+
+def _get_command_subject(delivery: str) -> str:
+    return "/".join(delivery.split("/")[:2])
 
 
 def _is_delivery(subject: str) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
+from grpc import RpcError, StatusCode
 
 from controller.readmodel.store.command_rows import StoredCommandRows
 from federation.state.commands import CommandTable, Gap, ListedRow, RowKey
@@ -80,6 +81,41 @@ def test_a_page_reads_only_nearby_commands(fleet: Fleet, monkeypatch: pytest.Mon
         assert [command.id for command in reply.commands] == [expected]
         assert 0 < sum(command in " ".join(names) for command in newest_first) <= 4
     assert not request.page_token
+
+
+def test_a_filtered_list_reads_only_its_answer(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root, zone = fleet.root, fleet.add_controller("zone")
+    fleet.add_node("n1")
+    fleet.add_node("n2", zone).stop()
+    fleet.advance(seconds=3)
+    shared = ping(fleet, "n1 n2")
+    finished = [ping(fleet, "n1") for _ in range(4)]
+    fleet.advance(seconds=3)
+    root.restart()
+    fleet.advance(seconds=30)
+    read = record_read_commands(monkeypatch)
+
+    for filters in (
+        "--node n2",
+        "--open",
+        "--open --domain global --no-subtree",
+        "--open --node n1",
+    ):
+        assert root.ctl(f"get commands {filters} -o name").out.split() == [f"commands/{shared}"]
+        assert read == {shared}
+
+    fleet.partition(zone)
+    fleet.advance(seconds=60)
+    current = "--current get commands --domain global --no-subtree -o name"
+    assert finished[-1] in root.ctl(f"{current} --limit 1").out
+    assert "zone may be stale" in root.ctl(f"{current} --open", code=None).err
+    failed = ListCommandsRequest(domain="global", states=["DELIVERY_STATE_FAILED"])
+    assert not root.api.ListCommands(failed).commands
+    with pytest.raises(RpcError) as rejection:
+        root.api.ListCommands(failed, metadata=[("souverix-read", "current")])
+    assert rejection.value.code() is StatusCode.UNAVAILABLE
 
 
 def test_the_attention_queue_reads_only_recent_failures(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import aclosing
 
 from google.protobuf.message import Message
@@ -35,6 +35,7 @@ from controller.replica.node_rules import check_etag, get_current_freshness
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext, audit_override, require_same_request
 from controller.rpc.audited_calls import ReadAudit
+from controller.rpc.current_reads import require_current_domains
 from controller.rpc.missed_writes import MissedWrites
 from controller.rpc.paging import paginate, paginate_in_slices, parse_page
 from controller.rpc.rules.freeze_checks import OVERRIDING_ROLE
@@ -244,12 +245,25 @@ class CommandService(ServicePart):
     ) -> command_pb2.ListCommandsResponse:
         """Returns a page of commands, newest first."""
         in_scope = domain_filter(self._replica, request)
-        sort_keys = self._state.table.commands.iter_newest(in_scope, parse_page(request).after)
         is_visible = self._replica.authorizer.build_visibility_predicate(caller)
+        commands, after = self._state.table.commands, parse_page(request).after
+        if request.states and FINISHED.isdisjoint(request.states):
+            positions = commands.iter_open(in_scope, after)
+        else:
+            positions = commands.iter_newest(in_scope, after, request.node)
+
+        def read_command(position: str) -> command_pb2.Command | None:
+            command_id = position.partition("/")[2]
+            if caller.requires_current:
+                # Check before filtering, because a stale delivery can also be the reason for omitting a command.
+                domains = filter(is_visible, commands.find_domains(get_command_subject(command_id)))
+                require_current_domains(get_current_freshness(self._replica), domains)
+            return self._get_if_matching(request, command_id, in_scope, is_visible)
+
         reply: command_pb2.ListCommandsResponse = await paginate_in_slices(
             request,
-            sort_keys,
-            lambda sort_key: self._get_if_matching(request, sort_key.partition("/")[2], is_visible),
+            positions,
+            read_command,
             slice_size=1,  # One command can need 10,000 reads from the store.
         )
         await self._audit_log_reads(
@@ -337,6 +351,7 @@ class CommandService(ServicePart):
         self,
         request: command_pb2.ListCommandsRequest,
         command_id: str,
+        in_scope: Callable[[str], bool],
         is_visible: DomainVisibility,
     ) -> command_pb2.Command | None:
         """Returns the command if it matches the list's filters, otherwise None."""
@@ -345,7 +360,9 @@ class CommandService(ServicePart):
             (
                 target
                 for target in targets
-                if target.node == request.node and is_visible(target.domain)
+                if target.node == request.node
+                and in_scope(target.domain)
+                and is_visible(target.domain)
             ),
             None,
         )

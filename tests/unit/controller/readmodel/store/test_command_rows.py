@@ -11,15 +11,16 @@ from itertools import product
 from pathlib import Path
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
-from controller.fleet.commands.messages import FINISHED
+from controller.fleet.commands.messages import FINISHED, build_command_view
 from controller.readmodel.store.command_rows import StoredCommandRows
 from controller.readmodel.store.connections import StoreFileCorrupt
 from federation.events.aspects import COMMAND, DELIVERY
 from federation.events.identifiers import Aspect
 from federation.state.commands import Gap, RowKey, format_row_key
+from federation.state.state import FederationState
 from federation.writes.placement import MOVED_ASPECTS
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import event_pb2, facts_pb2
@@ -243,6 +244,96 @@ def test_unfinished_commands_match_a_scan_of_the_deliveries(
 ) -> None:
     with tempfile.TemporaryDirectory() as directory:
         asyncio.run(check_unfinished_index(Path(directory) / "store.sqlite", steps))
+
+
+DOMAINS = (ROOT, "zone")
+
+#: A domain, a command ID, a record, and whether the record is concurrent with the previous ones.
+Change = tuple[str, str, Record, bool]
+
+
+def draft_changes(changes: list[Change], proposal: Proposal) -> None:
+    for domain, command_id, record, is_concurrent in changes:
+        subject, context = f"commands/{command_id}", () if is_concurrent else None
+        if isinstance(record, frozenset):
+            fact = facts_pb2.CommandFact(nodes=sorted(record), target_count=len(DOMAINS))
+            proposal.write(domain, subject, COMMAND, fact, principal="a", context=context)
+        else:
+            delivery = command_pb2.Delivery(state=command_pb2.DeliveryState.Name(record[1]))
+            subject += f"/{record[0]}"
+            proposal.write(domain, subject, DELIVERY, delivery, principal="a", context=context)
+
+
+def compare_lists_with_scan(state: FederationState, scope: tuple[str, ...], is_saved: bool) -> None:
+    commands, in_scope = state.table.commands, scope.__contains__
+    for node in "xy":
+        records = sorted(
+            (-record.stamp, command_id)
+            for domain, command_id in product(scope, "ab")
+            for record in state.table.peek(domain, f"commands/{command_id}").get(COMMAND, ())
+            if node in record.body().nodes
+        )
+        positions = list(commands.iter_newest(in_scope, node=node))
+        assert [each[-1] for each in positions] == list(dict.fromkeys(name for _, name in records))
+        for count, position in enumerate(positions, 1):
+            assert list(commands.iter_newest(in_scope, position, node)) == positions[count:]
+
+    scanned, indexed = list(commands.iter_newest(in_scope)), list(commands.iter_open(in_scope))
+    assert indexed == [position for position in scanned if position in indexed]
+    for position in scanned:
+        view = build_command_view(state, position[-1])
+        assert view is not None
+        if not view.done:
+            assert position in indexed
+        elif is_saved and not any(view.name in commands.list_unfinished(each) for each in DOMAINS):
+            assert position not in indexed
+        assert list(commands.iter_open(in_scope, position)) == [
+            each for each in indexed if each > position
+        ]
+
+
+async def check_filtered_lists(path: Path, steps: list[tuple[list[Change], bool]]) -> None:
+    log = Log()
+    log.controller.declare("zone", ROOT)
+    log.hash_new()
+    replica = Opened(path, log)
+    await replica.open()
+    try:
+        for changes, restarts in steps:
+            log.controller.submit(partial(draft_changes, changes))
+            log.hash_new()
+            replica.follow()
+            if restarts:
+                await replica.store.close()
+                replica = Opened(path, log)
+                assert await replica.open() == log.controller.state.next_offset
+            for scope in (DOMAINS, DOMAINS[:1], DOMAINS[1:]):
+                compare_lists_with_scan(replica.state, scope, restarts)
+    finally:
+        await replica.store.close()
+
+
+SUCCEEDED, DISPATCHED = command_pb2.DELIVERY_STATE_SUCCEEDED, command_pb2.DELIVERY_STATE_DISPATCHED
+ISSUE: list[Change] = [(domain, "a", frozenset("x"), False) for domain in DOMAINS]
+FINISH: list[Change] = [(domain, "a", ("x", SUCCEEDED), False) for domain in DOMAINS]
+REOPEN: list[Change] = [(domain, "a", ("x", DISPATCHED), False) for domain in DOMAINS]
+CHANGES = st.tuples(
+    st.sampled_from(DOMAINS),
+    st.sampled_from("ab"),
+    st.frozensets(NODES, min_size=1, max_size=1)
+    | st.tuples(NODES, st.sampled_from([SUCCEEDED, DISPATCHED])),
+    st.booleans(),
+)
+COMMITS = st.sampled_from([ISSUE, FINISH, REOPEN]) | st.lists(CHANGES, min_size=1, max_size=3)
+
+
+@examples(percent=50)
+@example([(ISSUE, True), (FINISH, False), (REOPEN, True), (FINISH[:1], True), (FINISH, True)])
+@example([(FINISH, False), (ISSUE[:1], True), (ISSUE[1:], True)])
+@given(st.lists(st.tuples(COMMITS, st.booleans()), min_size=3, max_size=8))
+def test_filtered_lists_match_a_full_scan(steps: list[tuple[list[Change], bool]]) -> None:
+    with tempfile.TemporaryDirectory() as directory:
+        asyncio.run(check_filtered_lists(Path(directory) / "store.sqlite", steps))
 
 
 async def test_node_records_under_a_commands_name_do_not_damage_the_store(
