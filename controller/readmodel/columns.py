@@ -1,10 +1,14 @@
 """All nodes in NumPy columns, one row for each node. The totals of each domain are updated with every change.
 
 A node needs about 300 bytes; a million nodes need about 285 MiB.
+
+`NodeColumns.drop_unused_values` replaces a column's `Interner` and renumbers its codes. Code that keeps codes across an
+`await` must therefore keep their interner too. Only the codes of the "domain" column are permanent.
 """
 
 from __future__ import annotations
 
+import asyncio
 import sys
 import weakref
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
@@ -118,6 +122,12 @@ REFRESHED, COMPARED = 1, 2
 #: Number of rows that a search or a count processes at once, which keeps its temporary arrays small.
 SCAN_ROWS = 32_768
 
+#: A column is checked for unused values when it has this many more than twice the values in use at the last check.
+SPARE_VALUES = 1_024
+
+#: Number of values to renumber before yielding to other tasks, which takes about a millisecond.
+RENUMBER_SLICE = 1_024
+
 _NARROW_CODES = 256
 
 _NO_ROWS = np.empty(0, np.int64)
@@ -159,6 +169,8 @@ class NodeColumns:
         for name, (_, empty) in NUMERIC_COLUMNS.items():
             self._columns[name].fill(empty)
         self.domain_inputs: Interner[DomainInputs] = Interner(DomainInputs())
+        #: For each column that can be renumbered, the number of values that were in use at the last check.
+        self._used_counts = {name: 0 for name in self._get_interners() if name != "domain"}
         #: The values that the "stale" column may contain, which avoids a scan when no row is stale.
         self._stale_kinds: set[int] = set()
         #: The earliest unprocessed "valid_until_ms", which avoids a scan when nothing is due.
@@ -268,6 +280,39 @@ class NodeColumns:
 
     def _get_interners(self) -> dict[str, Interner[Any]]:
         return {**self.values, "domain_inputs": self.domain_inputs}
+
+    async def drop_unused_values(self) -> None:
+        """Frees the interned values that no present node has. Rows may change meanwhile, but calls must not overlap."""
+        for name, interner in self._get_interners().items():
+            used_count = self._used_counts.get(name)
+            if used_count is None or len(interner) <= 2 * used_count + SPARE_VALUES:
+                continue
+            is_used = np.zeros(len(interner), np.bool_)
+            is_used[self.column(name)[self.column("present")]] = is_used[0] = True
+            used_codes = np.flatnonzero(is_used)
+            self._used_counts[name] = len(used_codes)
+            if len(interner) >= 1.5 * len(used_codes):
+                await self._renumber(name, interner, used_codes)
+            await asyncio.sleep(0)
+
+    async def _renumber(self, name: str, old: Interner[Any], used_codes: Column) -> None:
+        """Builds a new interner in slices, and then switches the column to it. Absent nodes get the empty value."""
+        new = Interner(old.values[0])
+        for start in range(0, len(used_codes), RENUMBER_SLICE):
+            for code in used_codes[start : start + RENUMBER_SLICE].tolist():
+                new.code(old.values[code])
+            await asyncio.sleep(0)
+        new_codes = np.full(len(old), -1, np.int32)
+        new_codes[used_codes] = np.arange(len(used_codes))
+        codes = self._columns[name] * self._columns["present"]
+        # Add the values that have come into use between the slices.
+        for code in np.unique(codes[new_codes.take(codes) < 0]).tolist():
+            new_codes[code] = new.code(old.values[code])
+        self._columns[name] = new_codes.astype(codes.dtype).take(codes)
+        if name in self.values:
+            self.values[name] = new
+        else:
+            self.domain_inputs = new
 
     def put_comparisons(
         self,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -13,6 +13,7 @@ import numpy.typing as npt
 
 from controller.fleet.connectivity.spectrum import Mode
 from controller.readmodel.column_types import FieldType
+from controller.readmodel.columns import Interner
 from controller.readmodel.fields import resolve_field
 from controller.readmodel.filter import Mask
 from controller.readmodel.filter_syntax import Comparison, parse_filter
@@ -89,6 +90,7 @@ class Grouping:
         """Counts the nodes that `mask` selects. Returns at most `limit` groups, the largest first."""
         rows = np.flatnonzero(mask)
         codes = snapshot.column(self._field.column, rows).astype(np.int64)
+        interners = dict(snapshot.columns.values)  # The column can be renumbered between slices.
         is_counted = (
             np.ones(len(rows), np.bool_),
             snapshot.column("drift_state", rows) == drift_pb2.DRIFT_STATE_DRIFTING,
@@ -100,7 +102,7 @@ class Grouping:
         value_codes: list[int] = []
         value_indexes: list[int] = []
         for number, code in enumerate(np.flatnonzero(by_code[0]).tolist(), 1):
-            for value in self._decode(snapshot, code):
+            for value in self._decode(interners, code):
                 value_codes.append(code)
                 value_indexes.append(index_by_value.setdefault(value, len(index_by_value)))
             if number % VALUES_PER_SLICE == 0:
@@ -124,7 +126,7 @@ class Grouping:
             total=GroupCounts(*by_code.sum(axis=1).tolist()),
         )
 
-    def _decode(self, snapshot: Snapshot, code: int) -> tuple[str | None, ...]:
+    def _decode(self, interners: Mapping[str, Interner[Any]], code: int) -> tuple[str | None, ...]:
         """Returns the group values for a column code, with None for an unset value. Only tags yield multiple values."""
         field = self._field
         if field.type is FieldType.FLAG:
@@ -132,7 +134,7 @@ class Grouping:
         if field.type is FieldType.ENUM:
             is_known = code and code in field.descriptor.enum_type.values_by_number
             return (enum_name(field.descriptor.enum_type, code) if is_known else None,)
-        value: Any = field.extract_value(snapshot.columns.values[field.column].values[code])
+        value: Any = field.extract_value(interners[field.column].values[code])
         if field.type is FieldType.TAGS:
             return value or (None,)
         if field.type is FieldType.LABELS:

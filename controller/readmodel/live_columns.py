@@ -202,6 +202,7 @@ class LiveColumns:
             self.columns.mark_expired(self._now_ms())
             await self._refresh_pending(time_slicer)
             self.has_caught_up = True
+            await self.columns.drop_unused_values()
 
     async def _refresh_pending(self, time_slicer: TimeSlicer) -> None:
         """Refreshes nodes until none is pending.

@@ -66,6 +66,8 @@ class GroupIndex:
         self._nodes: dict[str, dict[str, set[str]]] = {}
         #: By label, its distinct values, and the code of its value for each code of the "labels" column.
         self._value_codes: dict[str, tuple[Interner[str], Rows]] = {}
+        #: The interner of the "labels" column that `_value_codes` refers to.
+        self._labels = columns.values["labels"]
         #: The domain and ID of each node that holds a permit, or None if they have not been read.
         self._permit_holders: set[tuple[str, str]] | None = None
         self._domains: dict[GroupRule, dict[str | None, set[str]]] = {}
@@ -125,8 +127,13 @@ class GroupIndex:
 
     def get_group_codes(self, label: str, rows: Rows) -> Rows:
         """Returns a code for each node's value of `label`, which is 0 if the node has none."""
+        if self._labels is not self._columns.values["labels"]:
+            self._labels = self._columns.values["labels"]
+            # Callers may still have group codes, so those stay the same.
+            for known_label, (names, _) in self._value_codes.items():
+                self._value_codes[known_label] = names, np.empty(0, np.int64)
         names, codes = self._value_codes.get(label) or (Interner(""), np.empty(0, np.int64))
-        if new_labels := self._columns.values["labels"].values[len(codes) :]:
+        if new_labels := self._labels.values[len(codes) :]:
             new_codes = [names.code(dict(labels).get(label, "")) for labels in new_labels]
             codes = np.concatenate([codes, np.array(new_codes, np.int64)])
             self._value_codes[label] = names, codes

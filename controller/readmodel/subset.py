@@ -37,10 +37,10 @@ class NodeSubset:
 async def build_subset(columns: NodeColumns, mask: npt.NDArray[np.bool_]) -> NodeSubset:
     """Builds a subset of the nodes that `mask` selects, and computes its totals."""
     rows, totals = np.flatnonzero(mask), Totals()
-    interned = {name: interner.values for name, interner in columns.values.items()}
     for start in range(0, len(rows), ROWS_PER_SLICE):
         part = rows[start : start + ROWS_PER_SLICE]
         values = {name: columns.column(name, part) for name in COUNTED_FIELDS}
+        interned = {name: interner.values for name, interner in columns.values.items()}
         totals.count_many(columns.column("domain", part), values, interned, 1, count_nodes=True)
         await asyncio.sleep(0)
     return NodeSubset(columns, rows, totals)

@@ -1,7 +1,7 @@
 """Guards against controller memory that grows with a fleet's age instead of its size.
 
-A fixed fleet repeats one round of reports, commands and reconnects. Each structure is measured after N, 2N, 3N
-and 4N rounds, in the leaders and standbys of a root and a zone.
+A fixed fleet repeats one round of reports, commands, label changes and reconnects. Each structure is measured after
+N, 2N, 3N and 4N rounds, in the leaders and standbys of a root and a zone.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from controller.nodelink.link import Link
 from controller.replica.compaction import LogCompactor
 from controller.replica.pruning_worker import PruningJob, run_job
 from federation.state.requests import IdempotencyCache
-from souverix.v1 import command_pb2
+from souverix.v1 import command_pb2, node_pb2
 from tests.fleet.fleet import Fleet
 from tests.fleet.heap import REFERENCE_BYTES, measure_retained_bytes
 from tests.fleet.standbys import fail_over_to_standby, share_logs_between_replicas
@@ -34,6 +34,7 @@ LIMITS = {
     "controller.eventlog.archive.archived_log.MAX_CACHED_SEGMENTS": 1,
     "controller.eventlog.archive.archived_log.SEGMENT_COMMITS": 8,
     "controller.eventlog.recent_commits.MAX_RECENT_COMMITS": 2,
+    "controller.readmodel.columns.SPARE_VALUES": 0,
     "controller.replica.compaction.SEGMENT_COMMITS": 8,
     "controller.replica.retention.INTERVAL_S": 8,
     "controller.replica.retention.SEGMENTS_PER_JOB": 2,
@@ -43,6 +44,7 @@ LIMITS = {
     "federation.state.applied.MAX_AUDITS_IN_MEMORY": 2,
     "federation.state.commands.MAX_CACHED_BYTES": 4096,
     "federation.sync.verification.HISTORY_SIZE": 8,
+    "federation.writes.forwarded_requests.MAX_TRACKED_REQUESTS": 2,
 }
 
 #: The indexes of the log do grow, as the sizing guide states. `LIMITS` makes pages and segments far more frequent.
@@ -108,6 +110,11 @@ class Workload:
             fleet.heal(host)
         fleet.clock.block(seconds=ROUND_S)
         fleet.advance(seconds=6)
+        update = node_pb2.UpdateNodeRequest(request_id=f"label-{self._round:04}")
+        update.node.name = "nodes/n1"
+        update.node.spec.labels["round"] = f"{self._round:04}"
+        update.update_mask.paths.append("spec.labels")
+        self._api.UpdateNode(update)
         request = command_pb2.IssueCommandRequest(request_id=f"round-{self._round:04}")
         request.targets.nodes.append("n1")
         request.action.ping.SetInParent()

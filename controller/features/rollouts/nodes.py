@@ -284,6 +284,8 @@ class RolloutNodes:
             rollout.job.spec.node_filter if rollout.job else "", run.owner
         )
         self._classes: dict[tuple[int, bool], NodeClass] = {}
+        #: The interners of the codes in the keys of `_classes`.
+        self._interners: tuple[object, ...] = ()
 
     def select(
         self,
@@ -470,6 +472,8 @@ class RolloutNodes:
     ) -> tuple[list[NodeClass], Rows]:
         """Groups nodes that have the same rollout status. Returns the distinct groups and each node's group index."""
         rollout, values = self.rollout, snapshot.columns.values
+        if (interners := (values["policy_statuses"], values["steps"])) != self._interners:
+            self._interners, self._classes = interners, {}
         if job := rollout.job:
             inputs = self._job_filter(snapshot, rows) & (
                 snapshot.column("create_ms", rows) <= job.create_ms

@@ -275,11 +275,9 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
         tracks_steps = self._engine.roles.tracks_steps
         for domain in list(filter(tracks_steps, self.state.authority.records)):
             rows = np.flatnonzero(columns.in_domains({domain}))
-            codes = columns.column("steps", rows)
+            codes, outlines = columns.column("steps", rows), columns.values["steps"].values
             for code in np.unique(codes).tolist():
-                if code and needs_tracking(
-                    columns.values["steps"].values[code], self._assignments_in(domain)
-                ):
+                if code and needs_tracking(outlines[code], self._assignments_in(domain)):
                     yield from columns.subjects(rows[codes == code])
                 yield None
             if has_stale_rows:

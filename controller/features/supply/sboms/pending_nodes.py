@@ -39,6 +39,8 @@ class PendingNodes:
         self._pending_domains: set[str] = set()
         #: Each row's inputs at the time of its last change.
         self._inputs = {name: columns.column(name)[:0].copy() for name in _INPUT_COLUMNS}
+        #: The interner of the "installed" codes in `_inputs`.
+        self._installed = columns.values["installed"]
 
     def add(self, rows: Rows) -> None:
         """Adds rows."""
@@ -48,6 +50,7 @@ class PendingNodes:
     def add_all(self) -> None:
         """Adds all rows."""
         self._inputs = {name: self._columns.column(name).copy() for name in _INPUT_COLUMNS}
+        self._installed = self._columns.values["installed"]
         self._is_pending = np.ones(len(self._columns), np.bool_)
 
     def add_domains(self, domains: set[str]) -> None:
@@ -57,6 +60,7 @@ class PendingNodes:
     def add_changed(self, rows: Rows) -> bool:
         """Adds the `rows` whose inputs have changed, and returns whether there are any. Most reports change none."""
         self._grow()
+        self._follow_renumbering()
         is_changed = np.zeros(len(rows), np.bool_)
         for name, last_values in self._inputs.items():
             values = self._columns.column(name, rows)
@@ -81,6 +85,15 @@ class PendingNodes:
             hashes = columns.column("blobs_hash", domain_rows)
             for indexes in split_rows(np.arange(len(hashes)), hashes):
                 yield NodeGroup(domains[code], hashes.item(indexes[0]), domain_rows[indexes])
+
+    def _follow_renumbering(self) -> None:
+        """Converts the "installed" inputs to the column's current codes. A dropped value becomes -1, and stays so."""
+        installed = self._columns.values["installed"]
+        if installed is not self._installed:
+            codes = [*map(installed.existing_code, self._installed.values), None]
+            new_codes = np.array([-1 if code is None else code for code in codes], np.int32)
+            self._inputs["installed"] = new_codes[self._inputs["installed"]]
+            self._installed = installed
 
     def _grow(self) -> None:
         if (missing_rows := len(self._columns) - len(self._is_pending)) > 0:
