@@ -69,7 +69,7 @@ class SubjectTable:
         self.subjects: dict[tuple[str, str], list[str]] = {}
         #: kind -> the domains that have subjects of that kind.
         self.domains_of_kind: dict[str, list[str]] = {}
-        #: The domains in which each subject has been written. The tuples are interned.
+        #: The domains in which each subject has been written. Tuples of one or two domains are interned.
         #: For commands, use `find_domains`.
         self.domains_of_subject: MutableMapping[str, tuple[str, ...]] = {}
         #: The nodes that have been written in several domains, because they have moved or their ID collides.
@@ -253,4 +253,7 @@ class SubjectTable:
         domains = (*self.domains_of_subject.get(subject, ()), domain)
         if len(domains) == 2 and kind == "nodes":
             self.shared_nodes.append(subject)
-        self.domains_of_subject[subject] = self._interned_domains.setdefault(domains, domains)
+        # Every domain writes a rollout's run record, in any order, so longer tuples rarely repeat.
+        if len(domains) <= 2:
+            domains = self._interned_domains.setdefault(domains, domains)
+        self.domains_of_subject[subject] = domains

@@ -32,12 +32,12 @@ from controller.readmodel.store.checksums import CORRUPTION_ERRORS
 from controller.readmodel.store.column_parts import ColumnChanges
 from controller.readmodel.store.connections import StoreFileCorrupt
 from controller.readmodel.store.file import (
-    EVICTABLE_KINDS,
     LogPosition,
     Provenance,
     StoreBatch,
     StoredSubject,
     StoreFile,
+    is_evictable,
 )
 from controller.readmodel.store.snapshots import SnapshotError, Snapshots, digest_format
 from federation.errors import CorruptStore
@@ -480,7 +480,7 @@ class Store:
         self._state.table.commands.mark_saved()
         self._recorder.evict_index_pages(self._load_index_page)
         for subject_key, flags in flags_by_subject.items():
-            if subject_key[1].partition("/")[0] in EVICTABLE_KINDS:
+            if is_evictable(*subject_key):
                 self._clean_subjects[subject_key] = flags
                 self._clean_subjects.move_to_end(subject_key)
         self._evict()
