@@ -55,7 +55,8 @@ class ConflictLedger:
 
     def __init__(self) -> None:
         self.unrecorded: dict[str, UnrecordedConflict] = {}
-        #: The conflicting key and the record's event, by conflict ID, oldest first.
+        #: The conflicting key and the record's event, by conflict ID, oldest first. The event omits the content of
+        #: the values. The full record is in the subject table, which can evict it.
         self.recorded: dict[str, tuple[Key, Write]] = {}
         #: The conflict ID of each key that currently has conflicting values.
         self.open_keys: dict[Key, str] = {}
@@ -109,14 +110,19 @@ class ConflictLedger:
                 self.unrecorded[conflict_id].siblings[write.dot] = write
 
     def add_record_event(self, write: Write) -> None:
-        """Decodes a conflict record event and passes it to `add_record`."""
+        """Decodes a conflict record event and passes it to `add_record`, without the content of its values."""
         record = write.body_as(CONFLICT)
         key = Key(record.domain, record.subject, aspect_by_name(record.aspect))
         dots = tuple(
             Dot(Origin(value.controller, value.incarnation), value.sequence)
             for value in record.siblings
         )
-        self.add_record(record.conflict_id, key, write, dots)
+        event = write.event()
+        for value in event.conflict.siblings:
+            value.ClearField("event")
+        self.add_record(
+            record.conflict_id, key, write._replace(raw=event.SerializeToString()), dots
+        )
 
     def add_record(self, conflict_id: str, key: Key, write: Write, dots: Collection[Dot]) -> None:
         """Adds an applied conflict record, and removes the unrecorded conflicts that it covers.

@@ -338,13 +338,18 @@ def build_conflict_message(state_view: StateView, conflict_id: str) -> conflict_
         state=_get_conflict_state(state_view, conflict_id),
         record_time=timestamp(hlc_to_ms(write.stamp)),
     )
-    values = list(write.body_as(CONFLICT).siblings)
     if conflict.state == conflict_pb2.CONFLICT_STATE_OPEN:
         # A timestamp cap or an authority transfer may have changed the winner since the conflict was recorded.
         rank = committed_state(state_view).rank
         values = build_conflict_values(
             key, conflicting_writes(key, state_view.siblings(key), rank), rank
         )
+    else:
+        records = (
+            committed_state(state_view).table.peek(key.domain, write.subject).get(CONFLICT, ())
+        )
+        full_record = next((record for record in records if record.dot == write.dot), write)
+        values = list(full_record.body_as(CONFLICT).siblings)
     conflict.values.extend(_build_value_message(state_view, key, value) for value in values)
     if reason := get_recorded_win_reason(values):
         conflict.win_reason, conflict.win_explanation = reason, WIN_EXPLANATIONS[reason]

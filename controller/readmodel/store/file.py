@@ -55,7 +55,7 @@ from souverix.trust.durable_files import sync_directory
 SCHEMA_VERSION = 16
 
 #: Subject kinds that can be evicted from memory, because there may be a million of them.
-EVICTABLE_KINDS = frozenset({"nodes", "enrollments"})
+EVICTABLE_KINDS = frozenset({"nodes", "enrollments", "conflicts"})
 
 _SCHEMA = """
 CREATE TABLE meta (name TEXT PRIMARY KEY, checksum INTEGER NOT NULL, value BLOB NOT NULL) STRICT, WITHOUT ROWID;

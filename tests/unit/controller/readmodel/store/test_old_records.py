@@ -5,9 +5,10 @@ from __future__ import annotations
 import pickle
 from pathlib import Path
 
+from controller.features.conflicts.api import build_conflict_message
 from federation.events import aspects
 from federation.state.table import SubjectTable
-from souverix.internal.v1 import facts_pb2
+from souverix.internal.v1 import event_pb2, facts_pb2
 from tests.federation_fixture import ROOT
 from tests.federation_store import contents
 from tests.unit.controller.readmodel.store.opened import Log, Opened
@@ -34,3 +35,24 @@ async def test_only_the_owners_record_of_a_job_stays_in_memory(path: Path, log: 
         await opened.store.close()
         assert opened.state.table.get_if_hot(ROOT, inherited) is None
         assert opened.state.table.get_if_hot(ROOT, owned) is not None
+
+
+async def test_values_of_a_resolved_conflict_are_read_from_the_store(path: Path, log: Log) -> None:
+    event = event_pb2.Event()
+    event.policy.version = "overruled"
+    record = facts_pb2.ConflictRecord(
+        conflict_id="c1", domain=ROOT, subject="policies/base", aspect=aspects.POLICY
+    )
+    record.siblings.add(
+        controller="a", incarnation="1", sequence=1, event=event.SerializeToString()
+    )
+    log.write("conflicts/c1", aspects.CONFLICT, record)
+    for _ in ("replay", "restart"):
+        opened = Opened(path, log, max_hot_subjects=0)
+        await opened.open()
+        assert contents(opened.state) == contents(log.controller.state)
+        [value] = build_conflict_message(opened.state, "c1").values
+        assert value.value.fields["version"].string_value == "overruled"
+        await opened.store.close()
+        assert opened.state.table.get_if_hot(ROOT, "conflicts/c1") is None
+        assert b"overruled" not in opened.state.conflicts.recorded["c1"][1].raw
