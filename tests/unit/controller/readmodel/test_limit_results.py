@@ -71,6 +71,12 @@ class Fleet:
     def wait(self) -> None:
         self._root.now_ms += MINUTE_MS
 
+    def run_slice(self) -> int:
+        """Runs the smallest slice of refresh work, and returns the number of nodes that are reported as pending."""
+        self._follower.follow()
+        self._follower.live.refresh_slice(1)
+        return self._follower.live.freshness().pending
+
     def refresh(self) -> int:
         """Refreshes the rows, compares them with a recomputation, and returns the number of full reads."""
         with patch.object(
@@ -123,3 +129,9 @@ def test_policy_edit_that_keeps_the_limits_reads_one_node() -> None:
     fleet.report("nodes/a", 2)
     fleet.limit(3, version="v2")
     assert fleet.refresh() == 1
+
+
+def test_limit_edit_rereads_nodes_in_slices_and_reports_the_rest_as_pending() -> None:
+    fleet = Fleet()
+    fleet.limit(2)
+    assert [fleet.run_slice() for _ in NODES] == [2, 1, 0]
