@@ -1,4 +1,4 @@
-"""Publishes held reports when they are due. `controller.fleet.gauges` makes the decisions."""
+"""Publishes held reports and acknowledges value limits. `controller.fleet.gauges` makes the decisions."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
+from controller.fleet.gauges.limit_acks import may_change_limits
 from controller.fleet.gauges.outbox import MAX_BATCH_SIZE, GaugeOutbox, publish_reports
 from controller.replica.journal import Journal
 from controller.replica.reconciler import Reconciler, ReconcileResult
@@ -13,14 +14,15 @@ from controller.replica.recovery import POLL_INTERVAL_S
 from controller.replica.replica import Replica
 from controller.scheduling.sliced_scan import iter_in_slices
 from controller.scheduling.steady_clock import wall_clock_ms
+from federation.events.aspects import LIMIT_ACK
 from federation.state.applied import AppliedCommit
 
-#: The reconciler's only key. With one key per node, a batch would be split into several commits.
-_BATCH: Final = "batch"
+#: The key for all reports, which is not a valid domain ID. With one key per node, a batch would need several commits.
+_BATCH: Final = "/batch"
 
 
 class GaugePublisher(Reconciler[str]):
-    """Drives the leader's `GaugeOutbox`."""
+    """Drives the leader's `GaugeOutbox`. A key is `_BATCH`, or a domain whose limits may need an acknowledgement."""
 
     def __init__(self, replica: Replica) -> None:
         super().__init__(replica)
@@ -42,6 +44,12 @@ class GaugePublisher(Reconciler[str]):
             yield None
         self._has_scanned = True
         yield _BATCH
+        yield from self._list_domains()
+
+    def _list_domains(self) -> list[str]:
+        if self.state.authority.get_path(own := self.replica.config.controller.domain) == (own,):
+            return []  # The root holds no reports.
+        return sorted(self.state.authority.find_domains_represented_by(self.controller_id))
 
     def on_commit(self, applied_commit: AppliedCommit) -> None:
         """Updates the schedule, and sets the timer for its next batch."""
@@ -49,9 +57,22 @@ class GaugePublisher(Reconciler[str]):
         self.outbox.on_commit(applied_commit, now_ms)
         if (delay_s := self.outbox.find_delay_s(now_ms)) is not None:
             self.queue.add(_BATCH, delay_s)
+        # After a restore, the parent can return an acknowledgement of other limits.
+        if may_change_limits(applied_commit) or applied_commit.select_keys(LIMIT_ACK):
+            self.queue.scan(self._list_domains)
 
     async def reconcile(self, key: str) -> ReconcileResult:
-        """Publishes a due batch, or returns the seconds until the next one."""
+        """Publishes a due batch or an acknowledgement, or returns the seconds to wait for it."""
+        return self._reconcile_batch() if key == _BATCH else self._reconcile_ack(key)
+
+    def _reconcile_ack(self, domain: str) -> ReconcileResult:
+        if not (self._has_scanned and self.outbox.needs_ack(domain)):
+            return None
+        if self.outbox.is_flushing or not self.replica.steady_clock.has_recovered():
+            return POLL_INTERVAL_S
+        return partial(self.outbox.draft_ack, domain)
+
+    def _reconcile_batch(self) -> ReconcileResult:
         delay_s = self.outbox.find_delay_s(wall_clock_ms())
         if delay_s != 0:
             return delay_s

@@ -129,6 +129,10 @@ class ScopeSums:
         self._unreachable_sums = (
             totals.aggregate_numeric(to_codes(unreachable)) if unreachable else None
         )
+        unacknowledged = freshness.unacknowledged_domains(domains)
+        self._unacknowledged_sums = (
+            totals.aggregate_numeric(to_codes(unacknowledged)) if unacknowledged else None
+        )
 
     @property
     def modes(self) -> list[int]:
@@ -145,6 +149,8 @@ class ScopeSums:
         current_count = self.sums.count_confirmed(status)
         if self._unreachable_sums is not None:
             current_count -= self._unreachable_sums.count_confirmed(status)
+        if self._unacknowledged_sums is not None:
+            current_count -= self._unacknowledged_sums.count_limited(status)
         return self.sums.counts_by(status)[REPORTED_STATUSES[status].good] - current_count
 
     def count_by_status(self, status: str) -> list[int]:
@@ -225,8 +231,9 @@ class DomainSummaries:
             self.columns.values["domain"].existing_codes(subtree)
         )
         unreachable_domains = tuple(self.freshness.unreachable_domains(subtree))
+        unacknowledged = self.freshness.unacknowledged_domains(subtree)
         # The summary depends only on these values.
-        cache_key = (change_count, subtree, unreachable_domains, conflicts, backlog)
+        cache_key = (change_count, subtree, unreachable_domains, unacknowledged, conflicts, backlog)
         cached_key, summary = self.cache.get(domain, (None, None))
         if summary is None or cached_key != cache_key:
             summary = _build_summary(self._scope(subtree))

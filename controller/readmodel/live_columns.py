@@ -34,6 +34,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from controller.fleet.gauges.limit_acks import LimitAcks, may_change_limits
 from controller.fleet.revisions.history import REVISION_ASPECTS
 from controller.fleet.twin.measurements import NodeChange
 from controller.fleet.twin.node import HISTORY_ASPECTS, find_node
@@ -153,6 +154,7 @@ class LiveColumns:
         self.columns = NodeColumns(state)
         self.oldest_reports = OldestReports(self.columns)
         self.tree = DomainTree(state)
+        self.limit_acks = LimitAcks(state)
         self.graph = GraphIndex(state, changes)
         self.groups = GroupIndex(state, self.columns, self.list_unread)
         #: Shared by the work that creates a backlog and the work that clears it.
@@ -261,6 +263,7 @@ class LiveColumns:
         Call this after the state is restored and before any further commit is applied. Raises `StoreFileCorrupt`.
         """
         start_s, self._is_restoring = time.monotonic(), True
+        self.limit_acks.invalidate()
         saved, manifest = await store.read_columns(load_checkpoint), None
         if saved is not None and saved.manifest.head.next_offset == self._state.next_offset:
             manifest = saved.manifest
@@ -626,6 +629,8 @@ class LiveColumns:
     def _on_commit(self, applied_commit: AppliedCommit) -> None:
         """Marks the nodes and domains that a commit affects for refresh."""
         self.groups.on_commit(applied_commit)
+        if may_change_limits(applied_commit):
+            self.limit_acks.invalidate()
         if applied_commit.authority_changed:
             self._invalidate_tree()
             self.domain_inputs.invalidate()

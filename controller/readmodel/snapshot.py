@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
@@ -13,7 +13,8 @@ from controller.fleet.attestation.states import Integrity
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.lifecycle.stages import LifecycleStage
 from controller.fleet.twin.connectivity import PRESENT_MS
-from controller.fleet.twin.last_known import REPORTED_STATUSES
+from controller.fleet.twin.freshness import Freshness
+from controller.fleet.twin.last_known import LIMITED_STATUSES, REPORTED_STATUSES
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.columns import Column, NodeColumns, Rows
 from controller.readmodel.totals import UPDATES
@@ -44,18 +45,36 @@ class Snapshot:
     """The node columns as of `now_ms`, in milliseconds since the epoch.
 
     `unreachable_since_ms` maps each domain with an unreachable controller to the time when contact was lost.
+    `unacknowledged_domains` are the other domains whose controller has not acknowledged their value limits.
     """
 
     def __init__(
-        self, columns: NodeColumns, now_ms: int, unreachable_since_ms: Mapping[str, int]
+        self,
+        columns: NodeColumns,
+        now_ms: int,
+        unreachable_since_ms: Mapping[str, int],
+        unacknowledged_domains: Collection[str] = (),
     ) -> None:
         self.columns = columns
         self.now_ms = now_ms
+        self._unacknowledged_domains = set(unacknowledged_domains)
         self._unreachable_domains = {
             domain: since_ms
             for domain, since_ms in unreachable_since_ms.items()
             if since_ms is not None
         }
+
+    @classmethod
+    def from_freshness(
+        cls, columns: NodeColumns, freshness: Freshness, domains: Sequence[str]
+    ) -> Snapshot:
+        """Returns a snapshot for queries about `domains`, at the time of `freshness`."""
+        return cls(
+            columns,
+            freshness.now_ms,
+            freshness.unreachable_domains(domains),
+            freshness.unacknowledged_domains(domains),
+        )
 
     def column(self, name: str, rows: Rows = ALL_ROWS) -> Column:
         """Returns the selected rows of a stored or computed column."""
@@ -179,8 +198,11 @@ class Snapshot:
     def _current_status(self, name: str, rows: Rows) -> Column:
         good, unknown = REPORTED_STATUSES[name]
         values = self.columns.column(name, rows)
-        is_unconfirmed = (values == good) & (self._unchanged_until_ms(rows) != PRESENT_MS)
-        return np.where(is_unconfirmed, values.dtype.type(unknown), values)
+        is_last_known = self._unchanged_until_ms(rows) != PRESENT_MS
+        if self._unacknowledged_domains and name in LIMITED_STATUSES:
+            is_unacknowledged = self.columns.in_domains(self._unacknowledged_domains, rows)
+            is_last_known |= is_unacknowledged & self.columns.column("has_limits", rows)
+        return np.where((values == good) & is_last_known, values.dtype.type(unknown), values)
 
     def _urgency(self, rows: Rows) -> Column:
         """Ranks each node by its most severe problem, as listed in docs/reference/queries.md."""

@@ -16,7 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from controller.fleet.twin.connectivity import PRESENT_MS
-from controller.fleet.twin.last_known import REPORTED_STATUSES
+from controller.fleet.twin.last_known import LIMITED_STATUSES, REPORTED_STATUSES
 from controller.readmodel.node_summary import NodeSummary
 
 #: The enum fields to count, and how many values each has. Out-of-range values are counted as 0.
@@ -49,9 +49,10 @@ DISTRIBUTIONS = (
     "drift_kinds",
 )
 
-#: The fields behind `NodeSums.count_confirmed`.
-EVIDENCE_FIELDS = frozenset({*REPORTED_STATUSES, "unchanged_until_ms"})
+#: The fields behind `NodeSums.count_confirmed` and `NodeSums.count_limited`.
+EVIDENCE_FIELDS = frozenset({*REPORTED_STATUSES, "unchanged_until_ms", "has_limits"})
 _CONFIRMED_TOTALS = {status: f"confirmed_{status}" for status in REPORTED_STATUSES}
+_LIMITED_TOTALS = {status: f"limited_{status}" for status in LIMITED_STATUSES}
 
 #: All fields that the totals depend on.
 COUNTED_FIELDS = frozenset({*ENUMS, *SUMMED, *DISTRIBUTIONS, *EVIDENCE_FIELDS})
@@ -66,7 +67,10 @@ MAX_GROUPS = 1_024
 Distributions = dict[str, Counter[Any]]
 
 #: Matrix layout: the width and first column of each field. Column 0 is the node count.
-_SIZES = {**ENUMS, **dict.fromkeys((*SUMMED, *_CONFIRMED_TOTALS.values()), 1)}
+_SIZES = {
+    **ENUMS,
+    **dict.fromkeys((*SUMMED, *_CONFIRMED_TOTALS.values(), *_LIMITED_TOTALS.values()), 1),
+}
 _STARTS = dict(zip(_SIZES, accumulate(_SIZES.values(), initial=1), strict=False))
 _WIDTH = 1 + sum(_SIZES.values())
 
@@ -98,6 +102,10 @@ class NodeSums:
         """Returns how many nodes have a good `status` (see `REPORTED_STATUSES`) that is current at their controller."""
         return int(self._row[_STARTS[_CONFIRMED_TOTALS[status]]])
 
+    def count_limited(self, status: str) -> int:
+        """Like `count_confirmed`, but only for the nodes whose `status` depends on value limits."""
+        return int(self.total(_LIMITED_TOTALS[status])) if status in _LIMITED_TOTALS else 0
+
 
 class Totals:
     """Totals for all domains. `change_count` is incremented on every update, so that callers can cache derived
@@ -124,6 +132,8 @@ class Totals:
             for name, status in REPORTED_STATUSES.items():
                 if getattr(node, name) == status.good:
                     row[_STARTS[_CONFIRMED_TOTALS[name]]] += delta
+                    if node.has_limits and name in _LIMITED_TOTALS:
+                        row[_STARTS[_LIMITED_TOTALS[name]]] += delta
         for name, size in ENUMS.items():
             value = getattr(node, name)
             row[_STARTS[name] + (value if value < size else 0)] += delta
@@ -163,8 +173,11 @@ class Totals:
         if "unchanged_until_ms" in values:
             is_current = values["unchanged_until_ms"] == PRESENT_MS
             for name, status in REPORTED_STATUSES.items():
-                good_rows = rows[is_current & (values[name] == status.good)]
-                np.add.at(matrix, good_rows + _STARTS[_CONFIRMED_TOTALS[name]], float(delta))
+                is_good = is_current & (values[name] == status.good)
+                np.add.at(matrix, rows[is_good] + _STARTS[_CONFIRMED_TOTALS[name]], float(delta))
+                if name in _LIMITED_TOTALS:
+                    limited_rows = rows[is_good & values["has_limits"]]
+                    np.add.at(matrix, limited_rows + _STARTS[_LIMITED_TOTALS[name]], float(delta))
         for name, array in values.items():
             if name in ENUMS:
                 offsets = np.where(array < ENUMS[name], array, 0).astype(np.int64)

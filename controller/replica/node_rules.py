@@ -71,6 +71,7 @@ def get_current_freshness(replica: Replica) -> Freshness:
         stalled_since_ms=(replica.nodes_observed_ms or now_ms) if replica.is_stalled else None,
         leader_since_ms=None if live_view else replica.get_observed_since_ms(now_ms),
         get_bundle_history=replica.get_bundle_history,
+        limit_acks=replica.nodes.limit_acks,
     )
 
 

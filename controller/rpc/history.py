@@ -26,6 +26,7 @@ import grpc
 from controller.auth.authorizer import DomainVisibility
 from controller.errors.exceptions import ServiceError
 from controller.fleet.enrollment import hardware
+from controller.fleet.gauges.limit_acks import limit_ack_key
 from controller.fleet.revisions.history import get_history_keys as policy_keys
 from controller.fleet.rollouts.exceptions import EXCEPTIONS
 from controller.fleet.state_view import get_subject_domains
@@ -399,6 +400,8 @@ async def _build_view(
             for peer in state.iter_subjects(domain, "controllers"):
                 key = Key(domain, peer, PEER_LINK)
                 siblings[key] = await read_past_siblings(reader, key, time_ms)
+            if state.siblings(ack_key := limit_ack_key(domain)):
+                siblings[ack_key] = await read_past_siblings(reader, ack_key, time_ms)
         authority = await _read_past_authority(reader, state, domains, time_ms)
     except ReadLimitExceeded as error:
         raise build_history_unavailable_error(

@@ -63,9 +63,7 @@ async def select_nodes(replica: Replica, request: Any, domains: Sequence[str]) -
         )
     mask = columns.in_domains(set(domains))
     if matches is not None:
-        mask &= matches(
-            Snapshot(columns, freshness.now_ms, freshness.unreachable_domains(domains)), ALL_ROWS
-        )
+        mask &= matches(Snapshot.from_freshness(columns, freshness, domains), ALL_ROWS)
     return NodeSelection(state_view, freshness, columns, mask)
 
 

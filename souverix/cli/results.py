@@ -57,10 +57,12 @@ def compared_status_cell(node: Node, status: Text) -> Cell:
 
     The last report is compared with the current desired state, so the node may never have had this status.
     """
-    if status.plain in (EMPTY_CELL, "UNKNOWN") or not node.HasField("last_known_time"):
+    if status.plain in (EMPTY_CELL, "UNKNOWN"):
         return status
     if node.drift.HasField("gauge_time"):
         return f"{status.plain} (gauges {age(node.drift, 'gauge_time')} old)"
+    if not node.HasField("last_known_time"):
+        return status
     return f"{status.plain} (report {age(node, 'last_known_time')} old)"
 
 

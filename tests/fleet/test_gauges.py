@@ -9,7 +9,9 @@ from collections.abc import Callable
 
 import pytest
 
+from controller.fleet.gauges.outbox import GaugeOutbox
 from souverix.node.settings import DEFAULT_REPORT_INTERVAL_S
+from souverix.v1.domain_pb2 import DOMAIN_VIEW_SUMMARY, ListDomainsRequest
 from souverix.v1.drift_pb2 import DRIFT_STATE_DRIFTING
 from souverix.v1.node_pb2 import NODE_VIEW_BASIC, NODE_VIEW_FULL, ListNodesRequest
 from tests.fleet.applications import INSPECT_INTERVAL_S, Application, Applications, limit_load
@@ -152,6 +154,49 @@ def test_a_limit_that_the_zone_has_not_received_is_met_only_as_of_the_gauge_time
     drift = root.node("edge").drift
     assert drift.state == DRIFT_STATE_DRIFTING
     assert not drift.HasField("gauge_time")
+
+
+def count_unknown(at: Controller) -> tuple[int, int]:
+    """Returns how many of the zone's nodes have an unknown drift state, and an unknown compliance."""
+    domains = at.api.ListDomains(ListDomainsRequest(view=DOMAIN_VIEW_SUMMARY)).domains
+    [summary] = [domain.summary for domain in domains if domain.id == "zone"]
+    return summary.drift.unknown_node_count, summary.compliance.unknown_node_count
+
+
+@pytest.mark.parametrize(
+    ("maximum", "state", "restarts"),
+    [(1, "DRIFTING", False), (5, "IN_SPEC", False), (5, "IN_SPEC", True)],
+)
+def test_a_limit_is_met_only_as_of_the_gauge_time_until_a_connected_zone_acknowledges_it(
+    fleet: Fleet, site: Site, maximum: int, state: str, restarts: bool
+) -> None:
+    root = fleet.root
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(GaugeOutbox, "draft_due", lambda *_: None)  # The flush takes a long time.
+        limit_load(root, maximum)
+        fleet.advance(seconds=5)
+        waiting_s = int(time.time()) - 1
+
+        node = root.node("edge")
+        assert not node.HasField("last_known_time")
+        assert node.drift.gauge_time == node.gauge_time
+        [listed_node] = root.api.ListNodes(ListNodesRequest(view=NODE_VIEW_BASIC)).nodes
+        assert listed_node.drift.gauge_time == node.gauge_time
+        assert "IN_SPEC (gauges " in root.ctl("get nodes").out
+        assert "in spec (gauges " in console_page(fleet, "/nodes/edge").text
+        assert root.node_ids("drift.state = UNKNOWN AND compliance = UNKNOWN AND health = OK")
+        assert (count_unknown(root), count_unknown(site.zone)) == ((1, 1), (0, 0))
+        if restarts:
+            site.zone.restart()
+    fleet.advance(seconds=30)
+
+    assert not root.node("edge").drift.HasField("gauge_time")
+    assert root.node_ids(f"drift.state = {state}") == ["edge"]
+    assert count_unknown(root) == (0, 0)
+    for time_s, past_state in ((waiting_s, "UNKNOWN"), (int(time.time()) - 1, state)):
+        request = ListNodesRequest(filter=f"drift.state = {past_state}")
+        request.as_of_time.FromSeconds(time_s)
+        assert root.api.ListNodes(request).nodes
 
 
 def test_filters_in_the_zone_use_the_held_battery_charge(fleet: Fleet, site: Site) -> None:

@@ -59,7 +59,10 @@ def can_fill_basic_view(summary: NodeSummary, freshness: Freshness) -> bool:
     needs_gauge_time = (
         summary.has_limits
         and summary.report_ms != NEVER
-        and not is_report_current(summary.unchanged_until_ms, summary.domain, freshness)
+        and (
+            not is_report_current(summary.unchanged_until_ms, summary.domain, freshness)
+            or freshness.awaits_limit_ack(summary.domain)
+        )
     )
     return not (summary.conflicted or needs_gauge_time)
 

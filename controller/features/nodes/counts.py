@@ -35,7 +35,7 @@ class NodeCounting(ServicePart):
             time_ms = parse_as_of_time_ms(request)
             state_view, columns = await read_past_columns(replica, selector.domains(), time_ms)
             freshness = compute_past_freshness(replica, state_view, time_ms)
-            snapshot = Snapshot(columns, time_ms, freshness.unreachable_domains(selector.domains()))
+            snapshot = Snapshot.from_freshness(columns, freshness, selector.domains())
             reply.read_model.next_offset = replica.state.next_offset
         else:
             fill_read_model_lag(reply.read_model, await replica.nodes.catch_up())

@@ -219,7 +219,7 @@ class NodeReads(ServicePart):
             time_ms = parse_as_of_time_ms(request)
             state_view, columns = await read_past_columns(replica, query.domains(), time_ms)
             freshness = compute_past_freshness(replica, state_view, time_ms)
-            snapshot = Snapshot(columns, time_ms, freshness.unreachable_domains(query.domains()))
+            snapshot = Snapshot.from_freshness(columns, freshness, query.domains())
             reply = page.build_response(state_view, snapshot, freshness, fill_node)
             reply.read_model.next_offset = replica.state.next_offset
             return reply
@@ -360,7 +360,7 @@ def build_full_node(
         until_ms = get_reported_until_ms(node, drift.report_ms or 0, freshness)
         until_ms = freshness.confirmed_ms(node.domain, until_ms)
         node.drift.CopyFrom(drift.to_message(details=True, until_ms=until_ms))
-        fill_drift_gauge_time(node, has_limits=drift.has_limits)
+        fill_drift_gauge_time(node, freshness, has_limits=drift.has_limits)
         node.drift.delays.extend(explain_delays(drift))
         pending_updates(drift).fill(node)
     fill_last_known_good(node, ACTUAL_STATE.read(state_view, node.domain, subject), supply_policy)
@@ -431,7 +431,7 @@ class NodeQuery(NodeSelector):
                 name for bit, name in enumerate(UNKNOWN_FIELDS) if summary.drift_unknown >> bit & 1
             )
         set_time(drift.last_evaluated_time, freshness.now_ms)
-        fill_drift_gauge_time(node, has_limits=summary.has_limits)
+        fill_drift_gauge_time(node, freshness, has_limits=summary.has_limits)
         if summary.unchanged_until_ms != NEVER:
             until_ms = synced_ms(summary.unchanged_until_ms, summary.domain, freshness)
             until_ms = freshness.confirmed_ms(summary.domain, until_ms)
@@ -574,7 +574,7 @@ class _NodeView:
             yield ItemGroup(domain, self._iter_nodes)
 
     async def poll(self) -> Iterator[str]:
-        """Returns the nodes whose controller has become unreachable or reachable."""
+        """Returns the nodes of the domains whose reachability or acknowledgement of value limits has changed."""
         freshness = get_current_freshness(self._replica)
         async for domain in iter_in_slices(self._query.domains()):
             self._reachability.observe([domain], freshness)
@@ -670,7 +670,7 @@ def fill_read_model_lag(field: reads_pb2.ReadModelFreshness, read_model_lag: Vie
 
 def take_node_snapshot(replica: Replica, freshness: Freshness, domains: list[str]) -> Snapshot:
     """Returns a current snapshot of the node read model, for queries about `domains`."""
-    return Snapshot(replica.nodes.columns, freshness.now_ms, freshness.unreachable_domains(domains))
+    return Snapshot.from_freshness(replica.nodes.columns, freshness, domains)
 
 
 def _fill_trust_from_summary(node: node_pb2.Node, summary: NodeSummary, concerns: int) -> None:

@@ -4,6 +4,8 @@ A partition turns a domain's nodes into last known values without any write to t
 the log offset either, so a resume token also records the domains whose nodes the client may hold as last known. A
 resumed watch sends the nodes of those domains, and of the domains that are unreachable now.
 
+A domain that has not acknowledged its value limits is tracked in the same way, because its nodes' drift is last known.
+
 The token stores the domains as a Bloom filter with one hash function, which bounds its size. A false positive only
 repeats some nodes.
 """
@@ -30,8 +32,9 @@ class WatchedReachability:
 
     def __init__(self, domains: Sequence[str], freshness: Freshness) -> None:
         self._unreachable = set(freshness.unreachable_domains(domains))
+        self._unacknowledged = set(freshness.unacknowledged_domains(domains))
         self._changed: set[str] = set()
-        self._last_known_filter = _build_filter(self._unreachable)
+        self._last_known_filter = _build_filter(self._unreachable | self._unacknowledged)
 
     def resume(self, token: str) -> str:
         """Restores what `extend_token` recorded, and returns the original token. Raises `InvalidField`."""
@@ -50,19 +53,22 @@ class WatchedReachability:
         return token
 
     def may_be_last_known(self, domain: str) -> bool:
-        """Returns whether a domain is unreachable, or the client may believe so."""
+        """Returns whether a domain's nodes have last known values, or the client may believe so."""
         return bool(self._last_known_filter and self._last_known_filter & _build_filter([domain]))
 
     def observe(self, domains: Sequence[str], freshness: Freshness) -> None:
         """Records the reachability of `domains`. Call this before sending their nodes, as a poll can miss an outage."""
-        unreachable = freshness.unreachable_domains(domains).keys()
-        changed = self._unreachable.intersection(domains) ^ unreachable
-        self._unreachable ^= changed
-        self._changed |= changed
-        self._last_known_filter |= _build_filter(changed)
+        for recorded, current in (
+            (self._unreachable, set(freshness.unreachable_domains(domains))),
+            (self._unacknowledged, set(freshness.unacknowledged_domains(domains))),
+        ):
+            changed = recorded.intersection(domains) ^ current
+            recorded.symmetric_difference_update(changed)
+            self._changed |= changed
+            self._last_known_filter |= _build_filter(changed)
 
     def take_changed(self) -> list[str]:
         """Returns the domains whose reachability has changed. Send all their nodes before the next call."""
         changed, self._changed = self._changed, set()
-        self._last_known_filter = _build_filter(self._unreachable | changed)
+        self._last_known_filter = _build_filter(self._unreachable | self._unacknowledged | changed)
         return sorted(changed)

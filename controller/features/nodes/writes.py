@@ -311,7 +311,7 @@ async def write_node(
             until_ms = get_reported_until_ms(reply.node, drift.report_ms or 0, freshness)
             until_ms = freshness.confirmed_ms(reply.node.domain, until_ms)
             reply.node.drift.CopyFrom(drift.to_message(details=True, until_ms=until_ms))
-            fill_drift_gauge_time(reply.node, has_limits=drift.has_limits)
+            fill_drift_gauge_time(reply.node, freshness, has_limits=drift.has_limits)
 
     return await write(
         replica,

@@ -14,6 +14,7 @@ from typing import Final
 
 from controller.fleet.attention.rules import AttentionLimits
 from controller.fleet.gauges.changes import has_same_state, is_repetition
+from controller.fleet.gauges.limit_acks import LimitAcks, limit_ack_key, may_change_limits
 from controller.fleet.gauges.thresholds import (
     DOMAIN_THRESHOLD_ASPECTS,
     NODE_THRESHOLD_ASPECTS,
@@ -23,7 +24,7 @@ from controller.fleet.gauges.thresholds import (
     read_domain_thresholds,
 )
 from controller.fleet.held_reports import find_held_report, may_hold_reports
-from controller.fleet.state_view import StateView, arrived_ms, exists
+from controller.fleet.state_view import StateView, arrived_ms, exists, is_retired
 from federation.events.aspects import ACTUAL_STATE, LOCAL_REPORT, PLACEMENT
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key, Lane
@@ -31,6 +32,7 @@ from federation.state.applied import AppliedCommit
 from federation.state.scan import StateScan
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal
+from souverix.internal.v1.facts_pb2 import LimitAck
 from souverix.v1.node_pb2 import ActualState
 
 #: Time between slots. The reports of one slot share a commit and a sync frame, which cost far more than a report.
@@ -53,7 +55,8 @@ class GaugeOutbox:
     """The publication schedule of one leader. It has at most one entry per node.
 
     The driver calls `track` for each of `iter_nodes` when it becomes the leader, `on_commit` after every commit, and
-    `draft_due` whenever `find_delay_s` returns 0.
+    `draft_due` whenever `find_delay_s` returns 0. Once all nodes are tracked, it also calls `draft_ack` for each domain
+    that `needs_ack`.
 
     Args:
         state: The committed state.
@@ -75,11 +78,13 @@ class GaugeOutbox:
         #: The inverse of `_due_ms`. The inner dictionaries are ordered sets.
         self._batches: dict[int, dict[NodeRef, None]] = {}
         self._thresholds: dict[str, DomainThresholds] = {}
+        self._limit_acks = LimitAcks(state)
 
     def clear(self) -> None:
         """Forgets everything. Call it before reusing an outbox that has missed commits."""
         for collection in (self._due_ms, self._batches, self._thresholds):
             collection.clear()
+        self._limit_acks.invalidate()
 
     # Holding reports.
 
@@ -93,6 +98,10 @@ class GaugeOutbox:
         writes = proposal.siblings(Key(domain, subject, ACTUAL_STATE))
         has_parent = len(self._state.authority.get_path(proposal.identity.domain) or ()) > 1
         if not has_parent or len(writes) != 1 or writes[0].event().report_source != source:
+            return ACTUAL_STATE
+        # Peers rely on an acknowledgement until it is replaced, for example if an edit of a limit is reverted.
+        acknowledged = self._limit_acks.read_acknowledged(domain)
+        if acknowledged and acknowledged != self._limit_acks.compute_digest(domain):
             return ACTUAL_STATE
         published = writes[0].body()
         if self._is_urgent(proposal, (domain, subject), published, report, proposal.wall_ms):
@@ -144,6 +153,8 @@ class GaugeOutbox:
 
     def on_commit(self, applied: AppliedCommit, now_ms: int) -> None:
         """Updates the schedule after a commit."""
+        if may_change_limits(applied):
+            self._limit_acks.invalidate()
         if self._due_ms:
             for domain, subject, aspect in applied.select_keys(
                 ACTUAL_STATE, *NODE_THRESHOLD_ASPECTS
@@ -227,6 +238,29 @@ class GaugeOutbox:
     def list_scheduled(self) -> list[NodeRef]:
         """Returns the tracked nodes that have a held report."""
         return list(self._due_ms)
+
+    # Acknowledging value limits.
+
+    @property
+    def is_flushing(self) -> bool:
+        """Whether any held report must be published at once, for example because a limit has changed."""
+        return _AT_ONCE_MS in self._batches
+
+    def needs_ack(self, domain: str) -> bool:
+        """Returns whether this controller has yet to acknowledge a domain's current value limits."""
+        acks = self._limit_acks
+        return (
+            acks.find_holder(domain) == self._state.controller
+            and acks.compute_digest(domain) != acks.read_acknowledged(domain)
+            and not is_retired(self._state, domain)
+        )
+
+    def draft_ack(self, domain: str, proposal: Proposal) -> None:
+        """Acknowledges a domain's value limits, unless reports must go first. Raises the errors of `Proposal.write`."""
+        if self.needs_ack(domain) and not self.is_flushing:
+            ack = LimitAck(limits_digest=self._limit_acks.compute_digest(domain))
+            principal = f"controller:{self._state.controller}"
+            proposal.write(*limit_ack_key(domain), ack, principal=principal)
 
 
 def publish_reports(proposal: Proposal, nodes: Iterable[NodeRef]) -> int:

@@ -34,6 +34,7 @@ from controller.fleet.connectivity.peer_links import SYNC_OVERDUE, SYNC_STALLED
 from controller.fleet.connectivity.schedule import LATEST_MS, Schedule, grace_s
 from controller.fleet.connectivity.spectrum import AUTONOMOUS_AFTER_S
 from controller.fleet.connectivity.table import ConnectivityTable, LinkMeasurements
+from controller.fleet.gauges.limit_acks import LimitAcks
 from controller.fleet.state_view import StateView, is_retired, timestamp
 from controller.fleet.twin.hops import (
     Hop,
@@ -118,6 +119,7 @@ class Freshness:
         stalled_since_ms: Since when this controller has been unable to record the state of its nodes, if it is.
         leader_since_ms: On a standby, since when a leader is known to have been recording link failures.
         get_bundle_history: Returns this replica's record of the bundles exchanged with a peer, if any.
+        limit_acks: A reader for `state` whose cache outlives the request, if available.
     """
 
     def __init__(
@@ -133,7 +135,10 @@ class Freshness:
         stalled_since_ms: int | None = None,
         leader_since_ms: int | None = None,
         get_bundle_history: Callable[[str], bundle_pb2.LedgerPeer | None] = lambda _: None,
+        limit_acks: LimitAcks | None = None,
     ) -> None:
+        self._limit_acks = limit_acks or LimitAcks(historical_state or state)
+        self._awaits_limit_ack: dict[str, bool] = {}
         self._get_bundle_history = get_bundle_history
         self._historical_state = historical_state
         self._is_log_stale = is_log_stale
@@ -203,6 +208,19 @@ class Freshness:
             if since_ms is not None:
                 unreachable[domain] = since_ms
         return unreachable
+
+    def awaits_limit_ack(self, domain: str) -> bool:
+        """Returns whether a domain's controller is reachable, but has not acknowledged the domain's value limits."""
+        if domain not in self._awaits_limit_ack:
+            self._awaits_limit_ack[domain] = (
+                self._limit_acks.is_awaited(domain, self._state.controller)
+                and self.unreachable_since_ms(domain) is None
+            )
+        return self._awaits_limit_ack[domain]
+
+    def unacknowledged_domains(self, domains: Sequence[str]) -> list[str]:
+        """Returns the domains in `domains` for which `awaits_limit_ack` is true."""
+        return list(filter(self.awaits_limit_ack, self._select_possibly_stale(domains)))
 
     def unexpectedly_unreachable(self, domains: Sequence[str]) -> list[str]:
         """Returns the unreachable domains, excluding those that only wait for a scheduled sync or a bundle."""

@@ -35,6 +35,9 @@ REPORTED_STATUSES: Final = {
     ),
 }
 
+#: The statuses that are also only last known if a node has value limits that its controller has not acknowledged.
+LIMITED_STATUSES: Final = ("drift_state", "compliance")
+
 
 def is_report_current(until_ms: int, domain: str, freshness: Freshness) -> bool:
     """Returns whether the last report of a node in `domain` is current. `until_ms` comes from `unchanged_until_ms`."""
@@ -47,14 +50,18 @@ def fill_last_known_time(node: node_pb2.Node, until_ms: int, freshness: Freshnes
         set_time(node.last_known_time, synced_ms(until_ms, node.domain, freshness))
 
 
-def fill_drift_gauge_time(node: node_pb2.Node, *, has_limits: bool) -> None:
-    """Dates a composed node's last known drift by its gauges, if any value limit applies to the node.
+def fill_drift_gauge_time(node: node_pb2.Node, freshness: Freshness, *, has_limits: bool) -> None:
+    """Dates a composed node's drift by its gauges, unless its report is current and its value limits are acknowledged.
 
-    A zone holds back the gauges that cross none of the limits that it knows. Its silence until `last_known_time` thus
-    says nothing about a limit that it had not received. Timestamps cannot show which limits those are: for example, a
-    week-old limit can still be in a bundle that is on its way.
+    An acknowledgement (`controller.fleet.gauges.limit_acks`) is not enough for a last known report: for example, a node
+    that was moved while offline has left its newer gauges in its former domain.
     """
-    if has_limits and node.HasField("last_known_time"):
-        gauge_ms = node.gauge_time.ToMilliseconds()
-        if gauge_ms < node.last_known_time.ToMilliseconds():
-            set_time(node.drift.gauge_time, gauge_ms)
+    if not (has_limits and node.HasField("gauge_time")):
+        return
+    gauge_ms = node.gauge_time.ToMilliseconds()
+    if node.HasField("last_known_time"):
+        may_be_outdated = gauge_ms < node.last_known_time.ToMilliseconds()
+    else:
+        may_be_outdated = freshness.awaits_limit_ack(node.domain)
+    if may_be_outdated:
+        set_time(node.drift.gauge_time, gauge_ms)

@@ -79,6 +79,11 @@ class DomainLimits:
     def __hash__(self) -> int:
         return hash(self._digest)
 
+    @property
+    def digest(self) -> bytes:
+        """Identifies the limits. Empty if there are none."""
+        return self._digest if self._limits else b""
+
     def check(self, report: node_pb2.ActualState) -> LimitResults:
         """Checks a report's measured values against every limit."""
         if not self._limits:

@@ -71,6 +71,7 @@ class ClaimChecker:
             self._require(
                 node.connectivity.link.mode == CONNECTIVITY_MODE_LIVE
                 and not node.HasField("last_known_time")
+                and not node.drift.HasField("gauge_time")
                 and node.actual_state.runtime.health in (RUNTIME_HEALTH_OK, RUNTIME_HEALTH_FAILED)
                 and node.drift.state != DRIFT_STATE_UNKNOWN,
                 f"unknown at rest: {node_id}",

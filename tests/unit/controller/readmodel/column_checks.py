@@ -8,7 +8,7 @@ from typing import Any
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.history import Histories
-from controller.fleet.twin.last_known import REPORTED_STATUSES
+from controller.fleet.twin.last_known import LIMITED_STATUSES, REPORTED_STATUSES
 from controller.fleet.twin.node import find_node
 from controller.readmodel.changes import Changes
 from controller.readmodel.columns import NodeColumns
@@ -69,6 +69,9 @@ def check_totals(columns: NodeColumns) -> None:
         for name, status in REPORTED_STATUSES.items():
             values = [getattr(summary, name) for summary in connected]
             assert sums.count_confirmed(name) == values.count(status.good)
+            if name in LIMITED_STATUSES:
+                values = [getattr(summary, name) for summary in connected if summary.has_limits]
+                assert sums.count_limited(name) == values.count(status.good)
         for name in ENUMS:
             counts: Counter[Any] = Counter(getattr(summary, name) for summary in held)
             assert {v: n for v, n in enumerate(sums.counts_by(name)) if n} == counts

@@ -286,7 +286,7 @@ def twins(state: FederationState, now_ms: int, unknown: dict[str, int]) -> dict[
             drift = analyzer.compute_drift(at)
             until_ms = get_reported_until_ms(node, drift.report_ms or 0, freshness)
             node.drift.CopyFrom(drift.to_message(details=True, until_ms=until_ms))
-            fill_drift_gauge_time(node, has_limits=drift.has_limits)
+            fill_drift_gauge_time(node, freshness, has_limits=drift.has_limits)
             effective = effective_state(state, at.placement.domain, subject)
             node.effective_desired_state.desired_state.CopyFrom(effective.desired)
             versions = target_versions(

@@ -12,8 +12,11 @@ from federation.errors import InvalidField
 DOMAINS = ["north", "south"]
 
 
-def unreachable(*domains: str) -> mock.Mock:
-    return mock.Mock(unreachable_domains=lambda _: dict.fromkeys(domains, 0))
+def unreachable(*domains: str, unacknowledged: tuple[str, ...] = ()) -> mock.Mock:
+    return mock.Mock(
+        unreachable_domains=lambda _: dict.fromkeys(domains, 0),
+        unacknowledged_domains=lambda _: unacknowledged,
+    )
 
 
 def test_an_outage_between_two_polls_is_noticed_if_a_node_was_sent_during_it() -> None:
@@ -23,6 +26,17 @@ def test_an_outage_between_two_polls_is_noticed_if_a_node_was_sent_during_it() -
 
     assert reachability.take_changed() == ["north"]
     assert reachability.take_changed() == []
+
+
+def test_a_reconnect_and_the_acknowledgement_of_limits_are_separate_changes() -> None:
+    reachability = WatchedReachability(DOMAINS, unreachable("north"))
+    reachability.observe(DOMAINS, unreachable(unacknowledged=("north",)))
+    assert reachability.take_changed() == ["north"]
+    assert reachability.take_changed() == []
+    assert reachability.may_be_last_known("north")
+
+    reachability.observe(DOMAINS, unreachable())
+    assert reachability.take_changed() == ["north"]
 
 
 def test_a_token_includes_a_reconnected_domain_until_all_its_nodes_are_sent() -> None:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from controller.fleet.gauges.limit_acks import LimitAcks
 from controller.fleet.gauges.outbox import BATCH_INTERVAL_MS, GaugeOutbox
 from controller.fleet.held_reports import find_held_report, find_latest_report
 from controller.fleet.revisions.edits import write_policy
@@ -323,3 +325,36 @@ def test_a_peer_rejects_the_local_lane(zone: Zone) -> None:
     with pytest.raises(InvalidWrite, match="local lane"):
         zone.root.receive_from(zone.controller)
     assert LOCAL_REPORT.read(zone.root.state, ZONE, NODE) is None
+
+
+def test_limits_are_acknowledged_after_the_held_reports_and_only_when_they_change() -> None:
+    zone, limits = Zone(), [{"value": "app.load", "max": 1}]
+    zone.report(1)
+    violation = zone.report(2)
+    assert not zone.outbox.needs_ack(ZONE)
+    zone.write("policies/p", POLICY, value_limits=limits)
+
+    for is_awaited in (True, False):
+        zone.submit(partial(zone.outbox.draft_ack, ZONE))
+        zone.sync()
+        assert LimitAcks(zone.root.state).is_awaited(ZONE, zone.root.name) == is_awaited
+        assert (ACTUAL_STATE.read(zone.root.state, ZONE, NODE) != violation) == is_awaited
+        zone.advance(0)
+
+    zone.write("policies/p", POLICY, value_limits=limits, version="v2")
+    assert not zone.outbox.needs_ack(ZONE)
+
+
+def test_no_report_is_held_until_the_acknowledgement_of_a_removed_limit_is_replaced() -> None:
+    zone = Zone()
+    zone.report(1)
+    zone.write("policies/p", POLICY, value_limits=[{"value": "app.load", "max": 1}])
+    zone.submit(partial(zone.outbox.draft_ack, ZONE))
+    zone.write("policies/p", POLICY, version="v2")
+
+    zone.report(2)
+    assert find_held_report(zone.controller.state, ZONE, NODE) is None
+
+    zone.submit(partial(zone.outbox.draft_ack, ZONE))
+    zone.report(3)
+    assert find_held_report(zone.controller.state, ZONE, NODE) is not None
