@@ -7,13 +7,16 @@ from collections.abc import Iterable, Mapping
 
 import zstandard
 
+from controller.config.sections import AgentsSection
+from controller.fleet.gauges.outbox import GaugeOutbox
 from controller.sync.driver import monotonic_ms, wall_ms
 from federation.events import chain
 from federation.events.aspects import ACTUAL_STATE
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import Aspect, StreamId
 from federation.rules.streams import ReceivedRun, get_own_stream
-from federation.sync.effects import Deliver, Effect, Send
+from federation.state.applied import AppliedCommit
+from federation.sync.effects import Deliver, Effect, Ingest, Send
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import node_pb2
 from tools.benchmarks.growth.million import records
@@ -38,6 +41,7 @@ class BulkZone(SimulatedZone):
         #: For each node, the sequence number of the report that its next report supersedes.
         self._report_sequences = array("Q")
         self._report_cursor = 0
+        self._gauges = GaugeOutbox(self._state, AgentsSection().gauge_interval_s)
 
     @property
     def node_count(self) -> int:
@@ -110,6 +114,17 @@ class BulkZone(SimulatedZone):
             for run in commit.runs
         }
         self._state.apply(commit.offset, commit, runs)
+
+    def _ingest(self, effect: Ingest) -> None:
+        super()._ingest(effect)
+        if self._state.authority.is_master_of_record(self._identity.controller, self.domain):
+            proposal = self._propose()
+            self._gauges.draft_ack(self.domain, proposal)
+            self._commit(proposal)
+
+    def _on_commit(self, applied: AppliedCommit) -> None:
+        self._gauges.on_commit(applied, wall_ms())
+        super()._on_commit(applied)
 
     def _execute(self, effects: Iterable[Effect]) -> None:
         for effect in effects:

@@ -2,26 +2,18 @@
 
 from __future__ import annotations
 
-from controller.config.sections import AgentsSection
-from controller.fleet.gauges.outbox import GaugeOutbox
 from controller.fleet.state_view import StateView
 from controller.nodelink.budgets import BudgetAccount, NodeBudgets
 from controller.nodelink.report_events import Reporter, draft_reports, sanitize_report
 from controller.sync.driver import wall_ms
-from federation.state.applied import AppliedCommit
 from souverix.agent.v1 import nodelink_pb2
 from souverix.internal.v1 import event_pb2
 from tools.benchmarks.growth.million import records
 from tools.benchmarks.growth.million.bulk_zone import BulkZone
-from tools.lab.layout import DomainPlan, LocalLayout
 
 
 class ReportingZone(BulkZone):
     """A zone that keeps its nodes' state. Do not call `send_reports` after `receive_reports`."""
-
-    def __init__(self, layout: LocalLayout, plan: DomainPlan, numbers: range) -> None:
-        super().__init__(layout, plan, numbers)
-        self._gauges = GaugeOutbox(self._state, AgentsSection().gauge_interval_s)
 
     def receive_reports(self, count: int) -> None:
         """Handles reports from the agents of the next `count` nodes in one commit, and publishes due gauges."""
@@ -46,10 +38,6 @@ class ReportingZone(BulkZone):
             proposal = self._propose()
             self._gauges.draft_due(proposal)
             self._commit(proposal)
-
-    def _on_commit(self, applied: AppliedCommit) -> None:
-        self._gauges.on_commit(applied, wall_ms())
-        super()._on_commit(applied)
 
     def _apply_signed(self, commit: event_pb2.Commit) -> None:
         self._state.apply(commit.offset, commit)
