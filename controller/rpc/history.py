@@ -401,7 +401,11 @@ async def _build_view(
                 key = Key(domain, peer, PEER_LINK)
                 siblings[key] = await read_past_siblings(reader, key, time_ms)
             if state.siblings(ack_key := limit_ack_key(domain)):
-                siblings[ack_key] = await read_past_siblings(reader, ack_key, time_ms)
+                # If retention has removed the acknowledgement, drift is dated by its gauges and the rest is unaffected.
+                missing_before = reader.missing_count
+                acks = await read_past_siblings(reader, ack_key, time_ms)
+                siblings[ack_key] = acks if reader.missing_count == missing_before else ()
+                reader.missing_count = missing_before
         authority = await _read_past_authority(reader, state, domains, time_ms)
     except ReadLimitExceeded as error:
         raise build_history_unavailable_error(

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 
 from controller.fleet.gauges.outbox import GaugeOutbox
-from souverix.v1 import policy_pb2
+from controller.rpc.history import HistoryReader
+from souverix.v1 import domain_pb2, policy_pb2
 from tests.fleet.applications import APP, Application, Applications, limit_load
 from tests.fleet.fleet import Controller, Fleet
 
@@ -95,3 +98,24 @@ def test_acknowledgements_converge(
     fleet.advance(seconds=60)
     assert not late_acks
     assert fleet.root.node_ids("drift.state = IN_SPEC") == ["edge"]
+
+
+def test_a_pruned_acknowledgement_does_not_hide_history(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root = fleet.root
+    fleet.add_controller("zone")
+    limit_load(root, 5)
+    fleet.advance(seconds=5)
+    request = domain_pb2.ListDomainsRequest(as_of_time={"seconds": int(time.time()) - 1})
+    set_limit(root, "global", 6)
+    fleet.advance(seconds=5)
+    read_from_log = HistoryReader._read  # noqa: SLF001
+
+    async def read_unless_pruned(*arguments: Any) -> bytes:
+        event = await read_from_log(*arguments)
+        return b"" if b"limit-acks/" in event else event
+
+    monkeypatch.setattr(HistoryReader, "_read", read_unless_pruned)
+
+    assert [domain.id for domain in root.api.ListDomains(request).domains] == ["global", "zone"]
