@@ -11,7 +11,8 @@ import pytest
 from controller.fleet.gauges.outbox import GaugeOutbox
 from controller.rpc.history import HistoryReader
 from souverix.v1 import domain_pb2, policy_pb2
-from tests.fleet.applications import APP, Application, Applications, limit_load
+from tests.components import APP
+from tests.fleet.applications import Application, Applications, limit_load
 from tests.fleet.fleet import Controller, Fleet
 
 
