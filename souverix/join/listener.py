@@ -230,7 +230,7 @@ async def _verify_controller(
         domain = path[-1]
     if domain is None:
         domain = peer.domain
-    if chain.leaf != server_certificate or (peer.kind, peer.domain) != (Kind.CONTROLLER, domain):
+    if (peer.kind, peer.domain) != (Kind.CONTROLLER, domain):
         raise JoinRejected(
             f"{route} is {peer.principal} of domain {peer.domain}, not the controller of {domain}; no "
             "credentials were sent"
@@ -246,6 +246,12 @@ async def _verify_controller(
         pinned_roots.cas.require(anchor.cas)
     except TrustError as error:
         raise JoinRejected(f"{route} is not trusted: {error}; no credentials were sent") from error
+    if chain.leaf != server_certificate:
+        # This must be retryable, because a genuine controller can renew its certificate just after the handshake.
+        raise JoinUnavailable(
+            f"{route} returned a different certificate than in its TLS handshake, so it has just renewed its "
+            "certificate or the connection is being intercepted; no credentials were sent"
+        )
     # Trust only this CA, because a different server could answer the next connection.
     tls = ClientTls(anchor.pem.encode(), anchor.server_name)
     bundle = TrustBundle(

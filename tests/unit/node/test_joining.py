@@ -122,3 +122,19 @@ async def test_only_the_nodes_own_controller_can_order_a_wipe(
                 await asking
     finally:
         await listener.stop(None)
+
+
+async def test_certificate_renewal_after_the_handshake_is_a_retryable_error(
+    certificate_tree: CertificateTree,
+) -> None:
+    old = ReloadedCredentials(certificate_tree.leaf(ZONE, Kind.CONTROLLER, "old"))
+    renewed, listener = ReloadedCredentials(certificate_tree.controller(ZONE)), grpc.aio.server()
+    join_pb2_grpc.add_JoinServiceServicer_to_server(Wiping(renewed), listener)
+    tls = ListenerTls(old, require_certificates=False).credentials()
+    address = f"127.0.0.1:{listener.add_secure_port('127.0.0.1:0', tls)}"
+    await listener.start()
+    try:
+        with pytest.raises(JoinUnavailable, match=r"just renewed .* no credentials were sent"):
+            await fetch_wipe_order([address], certificate_tree.leaf(ZONE, Kind.NODE, "n1").read())
+    finally:
+        await listener.stop(None)
