@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
-from controller.fleet.gauges.limit_acks import may_change_limits
 from controller.fleet.gauges.outbox import MAX_BATCH_SIZE, GaugeOutbox, publish_reports
+from controller.fleet.twin.limit_acks import may_change_limits
 from controller.replica.journal import Journal
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.recovery import POLL_INTERVAL_S

@@ -34,8 +34,8 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from controller.fleet.gauges.limit_acks import LimitAcks, may_change_limits
 from controller.fleet.revisions.history import REVISION_ASPECTS
+from controller.fleet.twin.limit_acks import LimitAcks, may_change_limits
 from controller.fleet.twin.measurements import NodeChange
 from controller.fleet.twin.node import HISTORY_ASPECTS, find_node
 from controller.readmodel.changes import Changes

@@ -26,7 +26,6 @@ import grpc
 from controller.auth.authorizer import DomainVisibility
 from controller.errors.exceptions import ServiceError
 from controller.fleet.enrollment import hardware
-from controller.fleet.gauges.limit_acks import limit_ack_key
 from controller.fleet.revisions.history import get_history_keys as policy_keys
 from controller.fleet.rollouts.exceptions import EXCEPTIONS
 from controller.fleet.state_view import get_subject_domains
@@ -34,6 +33,7 @@ from controller.fleet.trust import trust_key
 from controller.fleet.twin.domain import DOMAIN_ASPECTS
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.freshness import Freshness
+from controller.fleet.twin.limit_acks import limit_ack_key
 from controller.fleet.twin.node import NODE_ASPECTS, find_node
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.lineage import (

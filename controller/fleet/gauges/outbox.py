@@ -14,7 +14,6 @@ from typing import Final
 
 from controller.fleet.attention.rules import AttentionLimits
 from controller.fleet.gauges.changes import has_same_state, is_repetition
-from controller.fleet.gauges.limit_acks import LimitAcks, limit_ack_key, may_change_limits
 from controller.fleet.gauges.thresholds import (
     DOMAIN_THRESHOLD_ASPECTS,
     NODE_THRESHOLD_ASPECTS,
@@ -25,6 +24,7 @@ from controller.fleet.gauges.thresholds import (
 )
 from controller.fleet.held_reports import find_held_report, may_hold_reports
 from controller.fleet.state_view import StateView, arrived_ms, exists, is_retired
+from controller.fleet.twin.limit_acks import LimitAcks, limit_ack_key, may_change_limits
 from federation.events.aspects import ACTUAL_STATE, LOCAL_REPORT, PLACEMENT
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Key, Lane

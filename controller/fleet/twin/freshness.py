@@ -34,7 +34,6 @@ from controller.fleet.connectivity.peer_links import SYNC_OVERDUE, SYNC_STALLED
 from controller.fleet.connectivity.schedule import LATEST_MS, Schedule, grace_s
 from controller.fleet.connectivity.spectrum import AUTONOMOUS_AFTER_S
 from controller.fleet.connectivity.table import ConnectivityTable, LinkMeasurements
-from controller.fleet.gauges.limit_acks import LimitAcks
 from controller.fleet.state_view import StateView, is_retired, timestamp
 from controller.fleet.twin.hops import (
     Hop,
@@ -46,6 +45,7 @@ from controller.fleet.twin.hops import (
     parse_link_schedule,
     recorded_link,
 )
+from controller.fleet.twin.limit_acks import LimitAcks
 from controller.fleet.twin.progress import find_last_write_ms, is_revoked
 from federation.events.aspects import EXISTENCE
 from federation.events.identifiers import Lane

@@ -53,7 +53,7 @@ def fill_last_known_time(node: node_pb2.Node, until_ms: int, freshness: Freshnes
 def fill_drift_gauge_time(node: node_pb2.Node, freshness: Freshness, *, has_limits: bool) -> None:
     """Dates a composed node's drift by its gauges, unless its report is current and its value limits are acknowledged.
 
-    An acknowledgement (`controller.fleet.gauges.limit_acks`) is not enough for a last known report: for example, a node
+    An acknowledgement (`controller.fleet.twin.limit_acks`) is not enough for a last known report: for example, a node
     that was moved while offline has left its newer gauges in its former domain.
     """
     if not (has_limits and node.HasField("gauge_time")):

@@ -11,11 +11,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.fleet.gauges.limit_acks import LimitAcks
 from controller.fleet.gauges.outbox import BATCH_INTERVAL_MS, GaugeOutbox
 from controller.fleet.held_reports import find_held_report, find_latest_report
 from controller.fleet.revisions.edits import write_policy
 from controller.fleet.state_view import timestamp
+from controller.fleet.twin.limit_acks import LimitAcks
 from controller.pki.signing import Ed25519Signer
 from federation.errors import InvalidWrite
 from federation.events.aspects import (
