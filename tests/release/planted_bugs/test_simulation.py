@@ -45,7 +45,7 @@ FIRST_SEEDS = {
     "seals-unverified": 24,
     "slots-never-freed": 27,
     "source-writes-on": 18,
-    "steps-stay-behind": 4,
+    "steps-stay-behind": 30,
     "stragglers-start-together": 9,
     "strategy-turns-winners": 164,
     "terms-unchecked": 10,
