@@ -8,7 +8,6 @@ A node needs about 300 bytes; a million nodes need about 285 MiB.
 
 from __future__ import annotations
 
-import asyncio
 import sys
 import weakref
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
@@ -281,8 +280,11 @@ class NodeColumns:
     def _get_interners(self) -> dict[str, Interner[Any]]:
         return {**self.values, "domain_inputs": self.domain_inputs}
 
-    async def drop_unused_values(self) -> None:
-        """Frees the interned values that no present node has. Rows may change meanwhile, but calls must not overlap."""
+    def drop_unused_values(self) -> Iterator[None]:
+        """Frees the interned values that no present node has, and yields after each slice of the work.
+
+        Rows may change between slices, but calls must not overlap.
+        """
         for name, interner in self._get_interners().items():
             used_count = self._used_counts.get(name)
             if used_count is None or len(interner) <= 2 * used_count + SPARE_VALUES:
@@ -292,16 +294,16 @@ class NodeColumns:
             used_codes = np.flatnonzero(is_used)
             self._used_counts[name] = len(used_codes)
             if len(interner) >= 1.5 * len(used_codes):
-                await self._renumber(name, interner, used_codes)
-            await asyncio.sleep(0)
+                yield from self._renumber(name, interner, used_codes)
+            yield
 
-    async def _renumber(self, name: str, old: Interner[Any], used_codes: Column) -> None:
+    def _renumber(self, name: str, old: Interner[Any], used_codes: Column) -> Iterator[None]:
         """Builds a new interner in slices, and then switches the column to it. Absent nodes get the empty value."""
         new = Interner(old.values[0])
         for start in range(0, len(used_codes), RENUMBER_SLICE):
             for code in used_codes[start : start + RENUMBER_SLICE].tolist():
                 new.code(old.values[code])
-            await asyncio.sleep(0)
+            yield
         new_codes = np.full(len(old), -1, np.int32)
         new_codes[used_codes] = np.arange(len(used_codes))
         codes = self._columns[name] * self._columns["present"]

@@ -204,7 +204,8 @@ class LiveColumns:
             self.columns.mark_expired(self._now_ms())
             await self._refresh_pending(time_slicer)
             self.has_caught_up = True
-            await self.columns.drop_unused_values()
+            for _ in self.columns.drop_unused_values():
+                await asyncio.sleep(0)
 
     async def _refresh_pending(self, time_slicer: TimeSlicer) -> None:
         """Refreshes nodes until none is pending.

@@ -27,6 +27,12 @@ NODE_COUNT = 8
 ROWS = np.arange(NODE_COUNT)
 
 
+async def drop_unused_values(columns: NodeColumns) -> None:
+    """Lets other tasks run between slices, as `LiveColumns` does."""
+    for _ in columns.drop_unused_values():
+        await asyncio.sleep(0)
+
+
 def build_node(number: int) -> NodeSummary:
     assignment = Assignment()
     assignment.steps.add().reason = name = str(number)
@@ -57,7 +63,7 @@ def columns(monkeypatch: pytest.MonkeyPatch) -> NodeColumns:
 async def test_values_do_not_accumulate(columns: NodeColumns) -> None:
     for first in range(20, 200, 10):
         put_nodes(columns, first)
-        await columns.drop_unused_values()
+        await drop_unused_values(columns)
         assert max(map(len, columns.values.values())) < 3 * NODE_COUNT
         for row in range(NODE_COUNT):
             assert columns.summary(row) == build_node(first + row)
@@ -66,7 +72,7 @@ async def test_values_do_not_accumulate(columns: NodeColumns) -> None:
 async def test_values_of_deleted_nodes_are_dropped(columns: NodeColumns) -> None:
     for row in range(1, NODE_COUNT):
         columns.put(f"n{row}", None)
-    await columns.drop_unused_values()
+    await drop_unused_values(columns)
     assert columns.values["governing_policy"].values == ["", "10"]
     assert [summary for summary, _ in columns.summaries(ROWS[:2])] == [build_node(10), None]
 
@@ -77,7 +83,7 @@ async def test_rows_can_change_during_renumbering(columns: NodeColumns) -> None:
             columns.put(f"new{number}", build_node(number))
 
     put_nodes(columns, 20)
-    await asyncio.gather(columns.drop_unused_values(), add_nodes())
+    await asyncio.gather(drop_unused_values(columns), add_nodes())
     for number in range(300):
         assert columns.summary(NODE_COUNT + number) == build_node(number)
 
@@ -91,7 +97,7 @@ async def test_sliced_queries_survive_renumbering(
     counts, subset, _ = await asyncio.gather(
         Grouping("policy").count_groups(Snapshot(columns, 0, {}), mask, NODE_COUNT),
         build_subset(columns, mask),
-        columns.drop_unused_values(),
+        drop_unused_values(columns),
     )
     assert [group.value for group in counts.groups] == names
     assert sorted(subset.totals.aggregate([1]).distributions["governing_policy"]) == names
@@ -101,7 +107,7 @@ async def test_redundancy_groups_survive_renumbering(columns: NodeColumns) -> No
     put_nodes(columns, 20)
     groups = GroupIndex(root_controller().state, columns, list)
     codes = groups.get_group_codes("pair", ROWS).tolist()
-    await columns.drop_unused_values()
+    await drop_unused_values(columns)
     assert groups.get_group_codes("pair", ROWS).tolist() == codes
 
 
@@ -114,7 +120,7 @@ async def test_sbom_index_sees_exactly_the_real_changes(
     put_nodes(columns, 20)
     if is_indexed:
         pending.add_changed(ROWS)
-    await columns.drop_unused_values()
+    await drop_unused_values(columns)
     assert pending.add_changed(ROWS) != is_indexed
 
 
@@ -129,5 +135,5 @@ async def test_rollout_does_not_reuse_the_class_of_a_reassigned_code(
     nodes, snapshot = RolloutNodes(root_controller().state, rollout), Snapshot(columns, 0, {})
     nodes.classify(snapshot, ROWS)
     names = put_nodes(columns, 20)
-    await columns.drop_unused_values()
+    await drop_unused_values(columns)
     assert [each.revision for each in nodes.classify(snapshot, ROWS).classes] == names
