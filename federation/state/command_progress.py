@@ -34,7 +34,7 @@ UNSUCCESSFUL_STATES: Final = frozenset(
     }
 )
 
-_FINISHED_STATES: Final = UNSUCCESSFUL_STATES | {
+FINISHED_STATES: Final = UNSUCCESSFUL_STATES | {
     command_pb2.DELIVERY_STATE_SUCCEEDED,
     command_pb2.DELIVERY_STATE_CANCELLED,
 }
@@ -73,7 +73,7 @@ def get_latest_update_ms(delivery: Mapping[Aspect, Siblings]) -> int:
 
 def is_finished(states: Set[int]) -> bool:
     """Returns whether a delivery has finished, whichever of its concurrent `states` wins."""
-    return bool(states) and states <= _FINISHED_STATES
+    return bool(states) and states <= FINISHED_STATES
 
 
 def hash_nodes(nodes: Iterable[str]) -> int:

@@ -10,8 +10,10 @@ node n1 in the domain zone has these rows:
     domains                 zone
     domains commands/c7     zone
     failures zone           HOUR/commands/c7 (exists if a delivery became unsuccessful in that hour)
+    finished zone STATE     POSITION         (exists for each of the command's `results` once it is no longer open)
     issued zone             POSITION         (see `CommandTable.iter_newest`)
     open zone               POSITION         (exists while a target in any domain is unfinished or unknown)
+    results commands/c7     STATE            (exists if a delivery has ever had this final state)
     targeted zone n1        POSITION
     unfinished zone         commands/c7      the command's balance (see `command_progress`)
     unsuccessful zone c7    n1               (exists if the delivery has ever had an unsuccessful state)
@@ -26,7 +28,7 @@ from __future__ import annotations
 import heapq
 import re
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import groupby
 from typing import Final, NamedTuple, Protocol
 
@@ -34,6 +36,7 @@ from federation.events.aspects import COMMAND, COMMAND_CANCEL
 from federation.events.identifiers import Aspect, Origin
 from federation.events.merge import Siblings
 from federation.state.command_progress import (
+    FINISHED_STATES,
     UNSUCCESSFUL_STATES,
     collect_states,
     collect_targets,
@@ -147,14 +150,14 @@ class CommandTable:
                 command = _get_command_subject(subject)
                 was_unfinished = command in self._load_balances(domain)
                 self._index_delivery(domain, subject, before, after)
-                has_changed = was_unfinished != (command in self._load_balances(domain))
-                if has_changed and not self._is_unfinished(command, ignored_domain=domain):
+                stays_open = was_unfinished and command in self._load_balances(domain)
+                if not stays_open and not self._is_unfinished(command, ignored_domain=domain):
                     to_recheck.add(command)
             else:
                 self._index_command(domain, subject, before, after)
                 to_recheck.add(subject)
         for command in to_recheck:
-            self._index_open(command)
+            self._index_progress(command)
 
     def _index_command(self, domain: str, subject: str, before: _Values, after: _Values) -> None:
         if before.get(COMMAND) != after.get(COMMAND):
@@ -174,6 +177,8 @@ class CommandTable:
     def _index_delivery(self, domain: str, subject: str, before: _Values, after: _Values) -> None:
         _, command_id, node = subject.split("/", 2)
         command, states = COMMAND_PREFIX + command_id, collect_states(after)
+        for state in states & FINISHED_STATES:
+            self._add_name(f"results {command}", str(state))
         if not UNSUCCESSFUL_STATES.isdisjoint(states):
             hour = get_latest_update_ms(after) // _HOUR_MS
             self._add_name(f"failures {domain}", _format_numbered(hour, command))
@@ -181,11 +186,12 @@ class CommandTable:
         if is_finished(collect_states(before)) != is_finished(states):
             self._toggle_nodes(domain, command, {node})
 
-    def _index_open(self, subject: str) -> None:
+    def _index_progress(self, subject: str) -> None:
         records = {
             domain: self.get_aspects(domain, subject) for domain in self.find_domains(subject)
         }
         is_open = self._is_unfinished(subject) or not has_all_targets(records.values())
+        results = [] if is_open else list(self._iter_names(f"results {subject}"))
         for domain, record in records.items():
             group = f"open {domain}"
             for position in _list_positions(subject, record):
@@ -194,6 +200,8 @@ class CommandTable:
                     self._add_name(group, position)
                 else:
                     self._remove_name(group, position)
+                for state in results:
+                    self._add_name(f"finished {domain} {state}", position)
 
     def _is_unfinished(self, subject: str, ignored_domain: str = "") -> bool:
         return any(
@@ -272,21 +280,32 @@ class CommandTable:
         A position is "{inverted timestamp}/{command ID}". A command has a record in each of its domains, and is listed
         at the position of the newest one. If `node` is set, only the records that target this node count.
         """
-        index = "targeted" if node else "issued"
-        return self._iter_positions(index, in_scope, after, node)
+        index = ("targeted", node) if node else ("issued",)
+        return self._iter_positions([index], in_scope, after, node)
 
-    def iter_open(self, in_scope: Callable[[str], bool], after: str = "") -> Iterator[str]:
-        """Like `iter_newest`, but skips the commands that are known to have finished in all their domains."""
-        return self._iter_positions("open", in_scope, after)
+    def iter_by_state(
+        self, in_scope: Callable[[str], bool], states: Iterable[int], after: str = ""
+    ) -> Iterator[str]:
+        """Like `iter_newest`, but skips the finished commands that have never had a delivery in one of `states`."""
+        finished = [("finished", str(state)) for state in FINISHED_STATES.intersection(states)]
+        return self._iter_positions([("open",), *finished], in_scope, after)
 
     def _iter_positions(
-        self, index: str, in_scope: Callable[[str], bool], after: str, node: str = ""
+        self,
+        indexes: Iterable[tuple[str, ...]],
+        in_scope: Callable[[str], bool],
+        after: str,
+        node: str = "",
     ) -> Iterator[str]:
+        """Merges the positions in `indexes`, which are the words of group names without the domain."""
         # `after` comes from a client, so only its leading digits reach the store.
         start, seen = re.split("[^0-9]", after)[0], set[str]()
         domains = set(filter(in_scope, self.list_domains()))
-        suffix = f" {node}" if node else ""
-        scans = [self._iter_names(f"{index} {domain}{suffix}", start) for domain in domains]
+        scans = [
+            self._iter_names(" ".join((kind, domain, *qualifiers)), start)
+            for kind, *qualifiers in indexes
+            for domain in domains
+        ]
         for position in heapq.merge(*scans):
             subject = COMMAND_PREFIX + position.partition("/")[2]
             if subject in seen:

@@ -105,13 +105,15 @@ def test_a_filtered_list_reads_only_its_answer(
     ):
         assert root.ctl(f"get commands {filters} -o name").out.split() == [f"commands/{shared}"]
         assert read == {shared}
+    failed = ListCommandsRequest(domain="global", states=["DELIVERY_STATE_FAILED"])
+    assert not root.api.ListCommands(failed).commands
+    assert read == {shared}
 
     fleet.partition(zone)
     fleet.advance(seconds=60)
     current = "--current get commands --domain global --no-subtree -o name"
     assert finished[-1] in root.ctl(f"{current} --limit 1").out
     assert "zone may be stale" in root.ctl(f"{current} --open", code=None).err
-    failed = ListCommandsRequest(domain="global", states=["DELIVERY_STATE_FAILED"])
     assert not root.api.ListCommands(failed).commands
     with pytest.raises(RpcError) as rejection:
         root.api.ListCommands(failed, metadata=[("souverix-read", "current")])

@@ -247,8 +247,10 @@ class CommandService(ServicePart):
         in_scope = domain_filter(self._replica, request)
         is_visible = self._replica.authorizer.build_visibility_predicate(caller)
         commands, after = self._state.table.commands, parse_page(request).after
-        if request.states and FINISHED.isdisjoint(request.states):
-            positions = commands.iter_open(in_scope, after)
+        # Most commands succeed, so a node's index is the more selective one for that state.
+        prefers_node_index = request.node and command_pb2.DELIVERY_STATE_SUCCEEDED in request.states
+        if request.states and not prefers_node_index:
+            positions = commands.iter_by_state(in_scope, request.states, after)
         else:
             positions = commands.iter_newest(in_scope, after, request.node)
 

@@ -52,7 +52,7 @@ from federation.storage.stored_writes import (
 from souverix.trust.durable_files import sync_directory
 
 #: Version of the schema, including the encoding of its blobs and flags.
-SCHEMA_VERSION = 16
+SCHEMA_VERSION = 17
 
 #: Subject kinds that can be evicted from memory, because there may be a million of them.
 EVICTABLE_KINDS = frozenset({"nodes", "enrollments", "conflicts"})

@@ -278,16 +278,19 @@ def compare_lists_with_scan(state: FederationState, scope: tuple[str, ...], is_s
         for count, position in enumerate(positions, 1):
             assert list(commands.iter_newest(in_scope, position, node)) == positions[count:]
 
-    scanned, indexed = list(commands.iter_newest(in_scope)), list(commands.iter_open(in_scope))
+    scanned = list(commands.iter_newest(in_scope))
+    indexed = list(commands.iter_by_state(in_scope, [DISPATCHED]))
     assert indexed == [position for position in scanned if position in indexed]
     for position in scanned:
         view = build_command_view(state, position[-1])
         assert view is not None
+        for count_field, _ in view.deliveries.ListFields():
+            assert position in commands.iter_by_state(in_scope, [count_field.number])
         if not view.done:
             assert position in indexed
         elif is_saved and not any(view.name in commands.list_unfinished(each) for each in DOMAINS):
             assert position not in indexed
-        assert list(commands.iter_open(in_scope, position)) == [
+        assert list(commands.iter_by_state(in_scope, [DISPATCHED], position)) == [
             each for each in indexed if each > position
         ]
 
@@ -314,6 +317,7 @@ async def check_filtered_lists(path: Path, steps: list[tuple[list[Change], bool]
 
 
 SUCCEEDED, DISPATCHED = command_pb2.DELIVERY_STATE_SUCCEEDED, command_pb2.DELIVERY_STATE_DISPATCHED
+FAILED = command_pb2.DELIVERY_STATE_FAILED
 ISSUE: list[Change] = [(domain, "a", frozenset("x"), False) for domain in DOMAINS]
 FINISH: list[Change] = [(domain, "a", ("x", SUCCEEDED), False) for domain in DOMAINS]
 REOPEN: list[Change] = [(domain, "a", ("x", DISPATCHED), False) for domain in DOMAINS]
@@ -321,7 +325,7 @@ CHANGES = st.tuples(
     st.sampled_from(DOMAINS),
     st.sampled_from("ab"),
     st.frozensets(NODES, min_size=1, max_size=1)
-    | st.tuples(NODES, st.sampled_from([SUCCEEDED, DISPATCHED])),
+    | st.tuples(NODES, st.sampled_from([SUCCEEDED, FAILED, DISPATCHED])),
     st.booleans(),
 )
 COMMITS = st.sampled_from([ISSUE, FINISH, REOPEN]) | st.lists(CHANGES, min_size=1, max_size=3)
@@ -329,6 +333,7 @@ COMMITS = st.sampled_from([ISSUE, FINISH, REOPEN]) | st.lists(CHANGES, min_size=
 
 @examples(percent=50)
 @example([(ISSUE, True), (FINISH, False), (REOPEN, True), (FINISH[:1], True), (FINISH, True)])
+@example([(ISSUE, True), (FINISH, True), ([(DOMAINS[0], "a", ("x", FAILED), False)], True)])
 @example([(FINISH, False), (ISSUE[:1], True), (ISSUE[1:], True)])
 @given(st.lists(st.tuples(COMMITS, st.booleans()), min_size=3, max_size=8))
 def test_filtered_lists_match_a_full_scan(steps: list[tuple[list[Change], bool]]) -> None:
