@@ -10,6 +10,7 @@ import pytest
 
 from controller.fleet.gauges.outbox import GaugeOutbox
 from controller.rpc.history import HistoryReader
+from federation.writes.proposal import Proposal
 from souverix.v1 import domain_pb2, policy_pb2
 from tests.components import APP
 from tests.fleet.applications import Application, Applications, limit_load
@@ -99,6 +100,34 @@ def test_acknowledgements_converge(
     fleet.advance(seconds=60)
     assert not late_acks
     assert fleet.root.node_ids("drift.state = IN_SPEC") == ["edge"]
+
+
+@pytest.mark.parametrize("is_retired", [False, True], ids=["deleted", "retired"])
+def test_a_removed_domain_gets_no_acknowledgement(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch, is_retired: bool
+) -> None:
+    region = fleet.add_controller("region", level="regional")
+    limit_load(fleet.root, 5)
+    if is_retired:
+        fleet.add_controller("zone", region)
+        region.ctl("federation retire zone --reason closed --force --yes")
+    else:
+        region.ctl("create domain zone --parent region")
+        region.ctl("delete domain zone")
+    fleet.advance(seconds=5)
+    domains: list[str] = []
+    draft_ack = GaugeOutbox.draft_ack
+
+    def record_ack(outbox: GaugeOutbox, domain: str, proposal: Proposal) -> None:
+        domains.append(domain)
+        draft_ack(outbox, domain, proposal)
+
+    monkeypatch.setattr(GaugeOutbox, "draft_ack", record_ack)
+
+    set_limit(fleet.root, "global", 6)
+    fleet.advance(seconds=15)
+
+    assert domains == ["region"]
 
 
 def test_a_pruned_acknowledgement_does_not_hide_history(

@@ -23,7 +23,8 @@ from controller.fleet.gauges.thresholds import (
     read_domain_thresholds,
 )
 from controller.fleet.held_reports import find_held_report, may_hold_reports
-from controller.fleet.state_view import StateView, arrived_ms, exists, is_retired
+from controller.fleet.state_view import StateView, arrived_ms, exists
+from controller.fleet.twin.domain import is_known_domain
 from controller.fleet.twin.limit_acks import LimitAcks, limit_ack_key, may_change_limits
 from federation.events.aspects import ACTUAL_STATE, LOCAL_REPORT, PLACEMENT
 from federation.events.codec import Write
@@ -252,7 +253,7 @@ class GaugeOutbox:
         return (
             acks.find_holder(domain) == self._state.controller
             and acks.compute_digest(domain) != acks.read_acknowledged(domain)
-            and not is_retired(self._state, domain)
+            and is_known_domain(self._state, domain)
         )
 
     def draft_ack(self, domain: str, proposal: Proposal) -> None:
