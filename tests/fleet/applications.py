@@ -58,11 +58,11 @@ class Application:
         return CallResult(0, f"version={self.version}\nhealth={health}\n{values}")
 
 
-def limit_load(at: Controller, maximum: int) -> None:
-    """Creates the policy `limits` in a controller's domain, with an upper limit for the load of all applications."""
+def limit_load(at: Controller, maximum: int, domain: str = "") -> None:
+    """Creates the policy `limits` with an upper limit for every load. `domain` defaults to the controller's own."""
     spec = policy_pb2.PolicySpec(value_limits=[{"value": f"{APP}.load", "max": maximum}])
     at.api.CreatePolicy(
-        policy_pb2.CreatePolicyRequest(domain=at.name, policy_id="limits", spec=spec)
+        policy_pb2.CreatePolicyRequest(domain=domain or at.name, policy_id="limits", spec=spec)
     )
 
 

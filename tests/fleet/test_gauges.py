@@ -218,11 +218,28 @@ def test_a_held_gauge_follows_a_site_move(fleet: Fleet, site: Site) -> None:
     assert get_load(region) == get_load(fleet.root) == 2
 
 
-def test_a_moved_node_keeps_its_published_gauge_until_it_reports_again(
+def test_a_held_gauge_follows_a_live_node_into_a_stricter_domain(fleet: Fleet, site: Site) -> None:
+    root = fleet.root
+    site.zone.ctl("create domain cell --parent zone")
+    limit_load(site.zone, 1, domain="cell")
+    fleet.advance(seconds=5)
+    gauge_time = site.zone.node("edge").gauge_time
+
+    root.ctl("set placement edge --domain cell")
+
+    assert root.node_ids("drift.state = IN_SPEC") == []
+    fleet.advance(seconds=5)
+    node = root.node("edge")
+    assert (node.drift.state, node.gauge_time) == (DRIFT_STATE_DRIFTING, gauge_time)
+    assert_log_verifies(site.zone)
+
+
+def test_a_node_that_the_parent_moves_keeps_its_published_gauge_until_it_reports_again(
     fleet: Fleet, site: Site
 ) -> None:
     root = fleet.root
     site.zone.ctl("create domain cell --parent zone")
+    root.ctl("federation transfer-authority zone --reason drill --wait --to", root.id)
     gauge_time = root.node("edge").gauge_time
     site.node.stop()
     fleet.advance(seconds=3)

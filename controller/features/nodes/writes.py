@@ -9,6 +9,7 @@ from controller.auth.caller import Caller
 from controller.fleet.assignment.membership import move_assigned_node, reassign_on_change
 from controller.fleet.assignment.record import find_step_in_progress, read_assignment
 from controller.fleet.drift_waivers import check_waiver, with_waiver, without_waiver
+from controller.fleet.gauges.outbox import publish_reports
 from controller.fleet.state_view import StateView, timestamp
 from controller.fleet.twin.connectivity import get_reported_until_ms
 from controller.fleet.twin.domain import check_domain
@@ -108,6 +109,8 @@ class NodeWrites(ServicePart):
             check_domain(context.proposal, target_domain)
             _check_not_updating(context.proposal, location)
             freshness = get_current_freshness(self._replica)
+            # The move copies only published reports, and a held gauge may violate the target domain's limits.
+            publish_reports(context.proposal, [(location.placement.domain, location.subject)])
             move_assigned_node(
                 context.proposal,
                 location.subject,
