@@ -362,6 +362,8 @@ class Fleet:
         self.moving: Moving | None = None
         #: How many events a child may send. 0: no limit.
         self.child_events = 0
+        #: The highest limit that an operator sets.
+        self.max_child_events = 60
 
     def child_limit(self) -> child_limit_pb2.ChildLimit:
         """Returns the limit of every child. An operator lifts it when the fleet is healed."""
@@ -369,7 +371,7 @@ class Fleet:
 
     def change_child_limit(self) -> None:
         """An operator changes the limit of every child."""
-        self.child_events = self.world.between(1, 60)
+        self.child_events = self.world.between(1, self.max_child_events)
         self.world.trace(f"each child may send {self.child_events} events")
 
     @property

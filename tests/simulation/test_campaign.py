@@ -59,7 +59,11 @@ def test_invariants_hold_for_regression_fleets(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", [1181, 1194, 900004])
-def test_invariants_hold_for_regression_disasters(seed: int) -> None:
+def test_invariants_hold_for_regression_disasters(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # These seeds reproduce their histories only with this limit.
+    monkeypatch.setattr("tests.simulation.disasters.fleet.MAX_CHILD_EVENTS", 60)
     play_disaster(seed)
 
 

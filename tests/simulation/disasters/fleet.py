@@ -12,6 +12,9 @@ from tests.simulation.replica import Replica
 from tests.simulation.run import REST_ROUNDS, STALLED_ROUNDS
 from tests.simulation.world import InvariantViolated, World
 
+#: Healing resets the usage after each short period, so a child would rarely reach a higher limit.
+MAX_CHILD_EVENTS = 7
+
 
 class DisasterFleet(Fleet):
     """The `victim`, a root or a region that will be restored, with two to four `zones` and perhaps a deeper site."""
@@ -22,6 +25,7 @@ class DisasterFleet(Fleet):
         if world.happens(0.25):
             parents.append(victim + 1)
         super().__init__(world, parents)
+        self.max_child_events = MAX_CHILD_EVENTS
         self.victim = self.controllers[victim]
         self.zones = [each for each in self.controllers if each.parent == victim]
         #: The controllers that have a link with the victim.
