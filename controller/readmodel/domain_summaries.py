@@ -144,6 +144,13 @@ class ScopeSums:
                 counts[0] += unreachable_count
         return counts
 
+    @property
+    def last_known_modes(self) -> list[int]:
+        """The counts of `unknown_nodes` by last known connectivity mode."""
+        if self._unreachable_sums is None:
+            return []
+        return [0, *self._unreachable_sums.counts_by("mode")[1:]]
+
     def count_last_known_good(self, status: str) -> int:
         """Returns how many nodes have a good `status` (see `REPORTED_STATUSES`) that is only last known."""
         current_count = self.sums.count_confirmed(status)
@@ -344,6 +351,7 @@ def _build_summary(scope: ScopeSums) -> domain_pb2.DomainSummary:
     )
     for counts, name, numbers in (
         (summary.modes, "mode", scope.modes),
+        (summary.last_known_modes, "mode", scope.last_known_modes),
         (summary.phases, "phase", sums.counts_by("phase")),
         (summary.healths, "health", scope.count_by_status("health")),
         (summary.drift_states, "state", scope.count_by_status("drift_state")),

@@ -39,6 +39,7 @@ from federation.sync.child_limits import ChildThrottle
 from federation.sync.lag import compute_sync_debt
 from federation.sync.link.transport import PeerPath
 from federation.sync.phases import SyncPhase
+from federation.sync.replay import ReplayProgress
 from federation.sync.session import SyncSession
 from federation.sync.settings import PeerRole
 from souverix.internal.v1 import event_pb2, sync_pb2
@@ -326,6 +327,16 @@ class Links:
         is_parent = self.parent is not None and self.parent.session.peer == peer
         driver = self.parent if is_parent else self.children.get(peer)
         return driver if driver is not None and driver.session.phase is SyncPhase.SYNCING else None
+
+    def measure_child_replay(self, controller: str) -> ReplayProgress | None:
+        """Returns the progress of a child's replay, or None if `controller` is not a replaying child."""
+        driver = self.children.get(controller)
+        return driver.session.measure_replay(monotonic_ms()) if driver is not None else None
+
+    def measure_own_replay(self) -> ReplayProgress | None:
+        """Returns the progress of this controller's replay to its parent, or None if there is no replay."""
+        driver = self.parent
+        return driver.session.measure_replay(monotonic_ms()) if driver is not None else None
 
     def get_parent_clock_ms(self) -> int | None:
         """Returns the parent's clock in Unix milliseconds, or None if the parent is disconnected."""

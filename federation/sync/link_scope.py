@@ -148,6 +148,17 @@ class LinkScope:
             stream.lane is not Lane.AUDIT or self._is_in_child_subtree(stream.origin.controller)
         )
 
+    def is_replayed(self, stream: StreamId) -> bool:
+        """Returns whether the parent can expect every event that the child has in the stream."""
+        if self.state.limit(stream) is not None:
+            return False
+        if self.peer_role is PeerRole.PARENT:
+            return self.is_sent(stream)
+        return self.is_accepted(stream) and not (
+            stream.lane is Lane.TELEMETRY
+            and restricting_domain(self.state, OBSERVATIONS, stream.domain, self.own_domain)
+        )
+
     def needs_arrival_times(self, stream: StreamId) -> bool:
         """Returns whether the peer is a child that could revoke the stream's writer (`federation.sync.arrivals`)."""
         return (

@@ -52,6 +52,7 @@ from federation.sync.link_scope import LinkScope
 from federation.sync.outbox import Outbox, ReadLog
 from federation.sync.pacing import Pacer
 from federation.sync.phases import ALLOWED_FRAMES, TRANSITIONS, SyncPhase, SyncTrigger
+from federation.sync.replay import ReplayMeter, ReplayProgress
 from federation.sync.settings import PeerRole, SyncSessionSettings
 from federation.sync.verification import LinkVerification, PeerVerification
 from souverix.internal.v1 import event_pb2, sync_pb2
@@ -123,6 +124,7 @@ class SyncSession:
         #: Until this time, the backlog is sent in small parts because more control events are expected.
         self._control_live_until_ms = 0
         self._replay = ReplaySlot(None, "", 0, 0)
+        self._replay_meter = ReplayMeter()
         self._inbox = Inbox(self.scope)
         self._acknowledgements = Acknowledgements(
             state,
@@ -394,6 +396,12 @@ class SyncSession:
         """Returns the peer's sync debt."""
         return self._acknowledgements.debt(now_ms)
 
+    def measure_replay(self, now_ms: int) -> ReplayProgress | None:
+        """Returns how much of the child's initial backlog has reached the parent, or None if all of it has."""
+        if self.peer_role is PeerRole.CHILD:
+            return self._replay_meter.measure(self._state.received, now_ms)
+        return self._replay_meter.measure(lambda stream: self.acked.get(stream, 0), now_ms)
+
     # Frame handlers.
 
     def _handle(
@@ -480,6 +488,10 @@ class SyncSession:
             if can_track and self.scope.is_unambiguous(stream.domain):
                 self._acknowledgements.record_peer_position(stream, position.sequence)
                 self._divergence.record_position(stream, position)
+                if self.peer_role is PeerRole.CHILD:
+                    self._add_to_replay(
+                        stream, self._state.received(stream), position.sequence, now_ms
+                    )
         if not message.last:
             return []
         self._transition(SyncTrigger.POSITIONED)
@@ -488,6 +500,12 @@ class SyncSession:
             self._buffered_frames = []
             return [Compare(positions)]
         return self._start_streaming(now_ms)
+
+    def _add_to_replay(
+        self, stream: StreamId, parent_position: int, child_position: int, now_ms: int
+    ) -> None:
+        if child_position > parent_position and self.scope.is_replayed(stream):
+            self._replay_meter.add(stream, parent_position, child_position, now_ms)
 
     def _find_suspects(self) -> set[PeerPosition]:
         if self._get_verification is None:
@@ -498,6 +516,10 @@ class SyncSession:
         if self._get_verification is not None:
             verdicts = self._get_verification(self.peer)
             self._verification = LinkVerification(verdicts, self.scope, now_ms)
+        if self.peer_role is PeerRole.PARENT:
+            for stream, stream_state in self._state.streams.items():
+                parent_position = self._outbox.sent.get(stream, 0)
+                self._add_to_replay(stream, parent_position, stream_state.received, now_ms)
         self._outbox.reposition()
         self._outbox.routine_from = self._state.next_offset
         self._pacer.release(self._state.next_offset)
@@ -594,6 +616,7 @@ class SyncSession:
         if not (self.is_in_sync and self.peer_in_sync):
             return []
         self.last_in_sync_ms = now_ms
+        self._replay_meter.finish()
         if self._settings.keep_open or self._is_verifying:
             return []
         close = Close(sync_pb2.GOODBYE_REASON_IN_SYNC, "both sides are in sync")

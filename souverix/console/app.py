@@ -23,7 +23,7 @@ from souverix.client import ApiError, AsyncClient, BadInput, ClientError, Status
 from souverix.client.gauges import format_gauges
 from souverix.client.rollouts import count_wave_nodes
 from souverix.client.software import declared_versions, format_versions, reported_versions
-from souverix.console import display, frame
+from souverix.console import connectivity, display, frame
 from souverix.console.bundles.transfers import TransferStore
 from souverix.console.catalog import ACTIONS
 from souverix.console.form_handler import FormHandler, parse_form
@@ -182,6 +182,8 @@ class Renderer:
             "rollout_cause": rollouts.format_rollout_reason,
             "frame": frame,
             "MODES": display.MODES,
+            "AUTONOMY_LABELS": display.AUTONOMY_LABELS,
+            "link_status": connectivity,
             "ACTIONS": ACTIONS,
             "mode_bar": charts.draw_mode_bar,
             "progress_bar": charts.draw_progress_bar,
@@ -200,6 +202,7 @@ class Renderer:
         self._templates.filters |= {
             "age": _format_age,
             "due": _format_due,
+            "latency": display.format_latency,
             "rfc3339": display.format_time,
             "date": display.format_date,
             "humanize_name": display.humanize_name,

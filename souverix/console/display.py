@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from functools import cache
 from typing import Any, NamedTuple
 
+from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
@@ -23,6 +24,11 @@ class ModeStyle(NamedTuple):
 
     label: str
     symbol: str
+
+    @property
+    def css_class(self) -> str:
+        """The class that gives an element the mode's colour."""
+        return f"mode-{self.label.replace(' ', '-')}"
 
 
 MODES: dict[int, ModeStyle] = {
@@ -54,7 +60,8 @@ _STATES_BY_CSS_CLASS = {
 
 _ACRONYMS = {"API", "CPU", "GPU", "OIDC", "SBOM", "SPDX", "TLS", "TPM"}
 
-_AUTONOMY_LABELS = {
+#: The operation that each autonomy flag allows.
+AUTONOMY_LABELS = {
     "can_operate_isolated": "manage nodes",
     "can_modify_policies": "change policies",
     "can_deploy_versions": "set versions",
@@ -103,7 +110,7 @@ def humanize_message(text: str) -> str:
             return short_name(match[0])
         return humanize_name(match[0]) if match[0] in _enum_names() else match[0]
 
-    for flag, operation in _AUTONOMY_LABELS.items():
+    for flag, operation in AUTONOMY_LABELS.items():
         for verb in ("make this change", "write"):
             phrase = f"does not have the autonomy flag ({flag}) required to {verb}"
             text = text.replace(phrase, f"may not {operation}")
@@ -159,6 +166,14 @@ def format_due(time: Timestamp, now: datetime | None = None) -> str:
     if remaining_s >= 60:
         return f"in {format_whole_duration(remaining_s)}"
     return "in < 1m" if remaining_s > 0 else "now"
+
+
+def format_latency(round_trip: Duration) -> str:
+    """Formats a round-trip time, such as "35 ms" or "2.4 s"."""
+    round_trip_ms = round_trip.ToMilliseconds()
+    if round_trip_ms >= 1000:
+        return f"{round_trip_ms / 1000:.1f} s"
+    return f"{round_trip_ms or '< 1'} ms"
 
 
 def parse_time(text: str) -> Timestamp | None:

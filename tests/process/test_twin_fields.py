@@ -62,6 +62,7 @@ TRANSIENT_FIELDS = {
     "ReplicationLag.replay_eta": "while the node has a backlog",
     "ReplicationLag.estimated_duration": "while the node has a backlog",
     "ReplicationLag.replayed_messages": "while the node has a backlog",
+    "ReplicationLag.replay_total_messages": "while the node has a backlog",
     "SyncBacklog.messages": "while the node has a backlog",
     "RelayState.buffered_reports": "while a relay buffers reports",
     "RelayState.buffered_bytes": "while a relay buffers reports",

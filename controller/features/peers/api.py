@@ -12,7 +12,7 @@ from controller.config.history import HistoryRetention
 from controller.eventlog.errors import LogError
 from controller.features.peers.site import describe_site
 from controller.fleet.state_view import optional_timestamp, set_duration, timestamp
-from controller.fleet.twin.connectivity import build_air_gap_message
+from controller.fleet.twin.connectivity import build_air_gap_message, build_replay_message
 from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
 from controller.replica.retention import get_effective_retention
@@ -83,10 +83,19 @@ class ControllerService(ServicePart):
     async def get_site(
         self, request: controller_pb2.GetSiteRequest, caller: Caller
     ) -> controller_pb2.GetSiteResponse:
-        """Returns this controller's position in the domain tree."""
-        return describe_site(
-            self._replica, self._replica.authorizer.build_visibility_predicate(caller)
-        )
+        """Returns this controller's position in the domain tree, and its backlog for the parent."""
+        replica, parent = self._replica, self._replica.config.parent
+        is_visible = replica.authorizer.build_visibility_predicate(caller)
+        site = describe_site(replica, is_visible)
+        if parent is None or not replica.is_leader or not is_visible(site.domain):
+            return site
+        if (progress := self._links.measure_own_replay()) is not None:
+            site.replay.CopyFrom(build_replay_message(progress, wall_clock_ms()))
+        if site.HasField("unreachable_since_time"):
+            debt = self._links.get_parent_view(parent.controller).debt
+            if debt is not None:
+                site.waiting_events = debt.events
+        return site
 
     async def get_status(
         self, request: controller_pb2.GetStatusRequest, caller: Caller

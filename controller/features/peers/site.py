@@ -40,6 +40,8 @@ def describe_site(replica: Replica, is_visible: DomainVisibility) -> controller_
     if (since_ms := freshness.unreachable_since_ms(record.parent)) is not None:
         set_time(site.unreachable_since_time, since_ms)
         site.between_syncs = freshness.is_between_syncs(record.parent)
+        if (next_sync_ms := freshness.next_sync_ms(record.parent)) is not None:
+            set_time(site.next_sync_time, next_sync_ms)
         site.autonomy.CopyFrom(record.autonomy)
         if not is_autonomy_restricted(replica):
             for permission in AutonomyPermission:

@@ -18,6 +18,7 @@ from controller.fleet.state_view import (
 from controller.fleet.twin.freshness import AirGap, Freshness
 from federation.events.aspects import LINK_STATE
 from federation.rules.authority import AuthorityTable
+from federation.sync.replay import ReplayProgress
 from souverix.formatting import is_linked
 from souverix.v1 import connectivity_pb2, node_pb2
 
@@ -116,6 +117,16 @@ def build_air_gap_message(air_gap: AirGap, table: AuthorityTable) -> connectivit
         overdue_time=optional_timestamp(air_gap.overdue_ms),
         overdue=air_gap.is_overdue,
     )
+
+
+def build_replay_message(progress: ReplayProgress, now_ms: int) -> connectivity_pb2.SyncReplay:
+    """Builds the API message for a controller's replay."""
+    replay = connectivity_pb2.SyncReplay(
+        replayed_events=progress.replayed_events, total_events=progress.total_events
+    )
+    if progress.remaining_ms is not None:
+        set_time(replay.estimated_end_time, now_ms + progress.remaining_ms)
+    return replay
 
 
 def fill_recorded_link(node: node_pb2.Node, winners: Winners) -> None:
@@ -262,6 +273,7 @@ def _fill_sync_debt(
     if measurements is None or not measurements.replay_total:
         return
     debt.replayed_messages = measurements.replay_done
+    debt.replay_total_messages = measurements.replay_total
     if measurements.replay_per_s:
         remaining_reports = measurements.replay_total - measurements.replay_done
         duration_ms = int(remaining_reports / measurements.replay_per_s * 1000)

@@ -29,7 +29,7 @@ def draw_mode_bar(counts: Iterable[ModeCount]) -> Markup:
         f"{MODES[mode].label} {format_percent(count, total)}" for mode, count in mode_counts
     )
     return _draw_bar(
-        [(_mode_css_class(mode), count) for mode, count in mode_counts], text or "no nodes"
+        [(MODES[mode].css_class, count) for mode, count in mode_counts], text or "no nodes"
     )
 
 
@@ -133,7 +133,3 @@ def _draw_bar(segments: Sequence[tuple[str, float]], label: str) -> Markup:
         f'<svg class="bar" viewBox="0 0 {WIDTH} 24" preserveAspectRatio="none" role="img"'
         f' aria-label="{escape(label)}">{rectangles}</svg>'
     )
-
-
-def _mode_css_class(mode: int) -> str:
-    return f"mode-{MODES[mode].label.replace(' ', '-')}"

@@ -69,6 +69,13 @@ class Figures:
         reply = self._ask("GetDomain", name=f"domains/{domain}", view="DOMAIN_VIEW_SUMMARY")
         return attrgetter(field)(reply.domain)
 
+    def site(self, field: str) -> Any:
+        return attrgetter(field)(self._ask("GetSite"))
+
+    def sync_debt(self, node: str, field: str) -> Any:
+        connectivity = self._ask("GetNode", name=f"nodes/{node}").node.connectivity
+        return attrgetter(field)(connectivity.sync_debt)
+
     def lag(self, domain: str, start: str, end: str) -> Any:
         points = self._ask("GetDomainLag", domain=domain).points
         within = (each for each in points if int(start) <= each.start_time.seconds < int(end))
