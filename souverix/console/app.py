@@ -163,14 +163,14 @@ class Renderer:
     """Renders page templates. All consoles in a process share one renderer."""
 
     def __init__(self) -> None:
-        self._templates = jinja2.Environment(
+        self.templates = jinja2.Environment(
             loader=jinja2.FileSystemLoader(_PACKAGE_DIR / "templates"),
             autoescape=True,
             trim_blocks=True,
             lstrip_blocks=True,
             undefined=jinja2.StrictUndefined,
         )
-        self._templates.globals |= {
+        self.templates.globals |= {
             "nodes_in": count_wave_nodes,
             "rollout_url": rollouts.rollout_url,
             "declared_versions": declared_versions,
@@ -199,7 +199,7 @@ class Renderer:
             "duration": format_whole_duration,
             "format_count": format_count,
         }
-        self._templates.filters |= {
+        self.templates.filters |= {
             "age": _format_age,
             "due": _format_due,
             "latency": display.format_latency,
@@ -218,10 +218,10 @@ class Renderer:
 
     def render(self, view: PageView) -> str:
         """Renders a view's template, without the surrounding page layout."""
-        template = self._templates.get_template(f"{view.template}.html")
+        template = self.templates.get_template(f"{view.template}.html")
         content = template.render(title=view.title, **view.values)
         if view.pending_node_count:
-            return self._templates.get_template("index-lag.html").render(view=view) + content
+            return self.templates.get_template("index-lag.html").render(view=view) + content
         return content
 
     def render_page(

@@ -11,7 +11,7 @@ from souverix.client import AsyncClient, Context
 from souverix.console.app import Console, Renderer
 from souverix.console.authentication import KeyAuthenticator
 from souverix.console.routes import create_app
-from tests.fleet.fleet import ADMIN, Fleet
+from tests.fleet.fleet import ADMIN, Controller, Fleet
 
 #: Shared, so that each template is compiled only once.
 _RENDERER = Renderer()
@@ -26,14 +26,15 @@ def console_page(
     *submissions: dict[str, str],
     user: str = ADMIN,
     selected_domain: str = "",
+    at: Controller | None = None,
 ) -> httpx.Response:
-    """Returns a page of the root controller's console, as `user` sees it after picking `selected_domain`.
+    """Returns a page of the console of `at`, or of the root, as `user` sees it after picking `selected_domain`.
 
     Each of `submissions` fills in fields of the form on the current page, and submits it.
     """
 
     async def get() -> httpx.Response:
-        context = Context(server=fleet.root.address, tls=str(fleet.credentials_of(user)))
+        context = Context(server=(at or fleet.root).address, tls=str(fleet.credentials_of(user)))
         async with AsyncClient(context) as client:
             app = create_app(KeyAuthenticator(Console(client, _RENDERER), _RENDERER, "key"))
             async with httpx.AsyncClient(

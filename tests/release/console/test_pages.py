@@ -50,7 +50,7 @@ def test_disconnected_site_opens_on_its_own_domain(stage: Stage, user: str) -> N
     assert f"{stage.count(at=MINE)} nodes in {MINE}" in page
     assert f"{MINE} is disconnected from {REGION}" in page
     assert "may change policies" in page
-    assert "Unreachable for" not in page
+    assert f"Link to {MINE}" not in stage.http(user, MINE).get("/").text
 
 
 def test_site_indicates_that_its_fleet_view_is_partial(stage: Stage) -> None:

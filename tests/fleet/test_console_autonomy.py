@@ -1,0 +1,87 @@
+"""The console shows a partition as a state, on both sides, from its start to the end of the replay."""
+
+from __future__ import annotations
+
+import re
+from datetime import UTC, datetime
+
+from souverix.v1 import controller_pb2, domain_pb2
+from tests.fleet.console import console_page
+from tests.fleet.fleet import Controller, Fleet
+from tests.fleet.replication import create_nodes, create_policy
+from tests.process.console.consoles import text_of
+from tests.slow_memory_link import SlowMemoryLink
+
+
+def read_zone(fleet: Fleet, at: Controller | None = None, query: str = "") -> str:
+    return text_of(console_page(fleet, f"/domains/zone{query}", at=at))
+
+
+def test_both_sides_show_a_partitioned_zone_as_autonomous(fleet: Fleet) -> None:
+    zone = fleet.add_controller("zone")
+    fleet.add_node("n1", zone)
+    fleet.advance(seconds=15)
+    fleet.partition(zone)
+    create_policy(zone, "zone/local")
+    create_policy(fleet.root, "global/base")
+    fleet.advance(seconds=130)
+    during = f"?at={datetime.now(UTC):%Y-%m-%dT%H:%M:%S}"
+
+    upstream, local = read_zone(fleet), read_zone(fleet, zone)
+    assert "◆ autonomous unreachable for 2m" in upstream
+    assert "Last known state 2m ago 1 node was ● live" in upstream
+    assert "◆ autonomous zone is disconnected from global" in local
+    for page, peer in ((upstream, "zone"), (local, "global")):
+        assert "Sync debt 2m behind" in page
+        assert re.search(rf"\d+ events? pending for {peer}", page)
+        assert "Expected return unknown" in page
+        assert "may set versions" in page
+    assert 'class="alert"' not in console_page(fleet, "/domains/zone").text
+    assert "? unknown unreachable for" in text_of(console_page(fleet, "/domains/global", at=zone))
+    nodes = console_page(fleet, "/domains/zone/nodes?filter=last_known_mode=LIVE")
+    assert "n1 was ● live 2m ago" in text_of(nodes)
+    assert "sign mode-live" not in nodes.text
+
+    fleet.heal(zone)
+    fleet.advance(seconds=70)
+    assert "Expected return" not in read_zone(fleet) + read_zone(fleet, zone)
+    assert "Sync debt 2m behind" in read_zone(fleet, query=during)
+
+
+def test_both_sides_show_when_a_periodic_zone_returns(fleet: Fleet) -> None:
+    zone = Controller(fleet, "zone", fleet.root)
+    zone.install("join", fleet.root.create_token("--child", "zone"))
+    fleet.root.ctl("set authority zone --sync=periodic --sync-frequency=10m")
+    fleet.launch(zone)
+    fleet.advance(seconds=30)
+
+    for page in (read_zone(fleet), read_zone(fleet, zone)):
+        assert "▣ edge cached" in page
+        assert re.search(r"Expected return in \dm", page)
+
+
+def test_both_sides_show_the_replay_and_estimate_its_end(fleet: Fleet) -> None:
+    link = SlowMemoryLink(fleet.root.address, bytes_per_s=1e6, round_trip_s=0.1)
+    zone = fleet.add_controller("zone", settings={"parent.addresses": [link.address]})
+    fleet.advance(seconds=5)
+    link.bytes_per_s = 1000
+    link.reset()
+    for batch in range(20):
+        create_nodes(zone, f"batch-{batch}", 40)
+    request = domain_pb2.GetDomainRequest(name="domains/zone", view=domain_pb2.DOMAIN_VIEW_SUMMARY)
+    for _ in range(120):
+        fleet.advance(seconds=1)
+        replay = fleet.root.api.GetDomain(request).domain.replay
+        if replay.replayed_events > replay.total_events / 3:
+            break
+    fleet.advance(seconds=1)
+
+    assert replay.total_events >= 800
+    for page in (read_zone(fleet), read_zone(fleet, zone)):
+        assert "↻ replaying" in page
+        assert re.search(r"Replay done in [<\d ]+m [\d,]+ of [\d,]+ events", page)
+
+    fleet.advance(seconds=replay.estimated_end_time.seconds - datetime.now(UTC).timestamp() + 15)
+    assert not fleet.root.api.GetDomain(request).domain.HasField("replay")
+    assert not zone.api.GetSite(controller_pb2.GetSiteRequest()).HasField("replay")
+    assert len(fleet.root.node_ids(domain="zone")) == 800
