@@ -23,7 +23,7 @@ from souverix.client import ApiError, AsyncClient, BadInput, ClientError, Status
 from souverix.client.gauges import format_gauges
 from souverix.client.rollouts import count_wave_nodes
 from souverix.client.software import declared_versions, format_versions, reported_versions
-from souverix.console import display, frame
+from souverix.console import connectivity, display, frame
 from souverix.console.bundles.transfers import TransferStore
 from souverix.console.catalog import ACTIONS
 from souverix.console.form_handler import FormHandler, parse_form
@@ -163,14 +163,14 @@ class Renderer:
     """Renders page templates. All consoles in a process share one renderer."""
 
     def __init__(self) -> None:
-        self._templates = jinja2.Environment(
+        self.templates = jinja2.Environment(
             loader=jinja2.FileSystemLoader(_PACKAGE_DIR / "templates"),
             autoescape=True,
             trim_blocks=True,
             lstrip_blocks=True,
             undefined=jinja2.StrictUndefined,
         )
-        self._templates.globals |= {
+        self.templates.globals |= {
             "nodes_in": count_wave_nodes,
             "rollout_url": rollouts.rollout_url,
             "declared_versions": declared_versions,
@@ -182,6 +182,8 @@ class Renderer:
             "rollout_cause": rollouts.format_rollout_reason,
             "frame": frame,
             "MODES": display.MODES,
+            "AUTONOMY_LABELS": display.AUTONOMY_LABELS,
+            "link_status": connectivity,
             "ACTIONS": ACTIONS,
             "mode_bar": charts.draw_mode_bar,
             "progress_bar": charts.draw_progress_bar,
@@ -197,9 +199,10 @@ class Renderer:
             "duration": format_whole_duration,
             "format_count": format_count,
         }
-        self._templates.filters |= {
+        self.templates.filters |= {
             "age": _format_age,
             "due": _format_due,
+            "latency": display.format_latency,
             "rfc3339": display.format_time,
             "date": display.format_date,
             "humanize_name": display.humanize_name,
@@ -215,10 +218,10 @@ class Renderer:
 
     def render(self, view: PageView) -> str:
         """Renders a view's template, without the surrounding page layout."""
-        template = self._templates.get_template(f"{view.template}.html")
+        template = self.templates.get_template(f"{view.template}.html")
         content = template.render(title=view.title, **view.values)
         if view.pending_node_count:
-            return self._templates.get_template("index-lag.html").render(view=view) + content
+            return self.templates.get_template("index-lag.html").render(view=view) + content
         return content
 
     def render_page(
