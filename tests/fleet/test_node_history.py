@@ -16,6 +16,7 @@ from tests.fleet.console import console_page
 from tests.fleet.fleet import Fleet
 
 PHASES = ["PROVISIONING", "ENROLLED", "ACTIVE", "UPDATING", "DEGRADED"]
+REASON = "the health check timed out"
 
 
 def add_node_with_failed_update(fleet: Fleet) -> None:
@@ -24,7 +25,12 @@ def add_node_with_failed_update(fleet: Fleet) -> None:
         fleet.add_node("n1")
     _, on_change, on_finished = run.call_args.args
     till = node_pb2.ComponentState(name="till", version="1.0")
-    update = till.updates.add(version="2.0", start_time={"seconds": int(time.time())})
+    update = till.updates.add(
+        version="2.0",
+        previous_version="1.0",
+        reason=REASON,
+        start_time={"seconds": int(time.time())},
+    )
     with patch.object(Components, "describe", lambda _, report: report.components.append(till)):
         for state in (node_pb2.UPDATE_STATE_APPLYING, node_pb2.UPDATE_STATE_ROLLED_BACK):
             update.state = state
@@ -62,12 +68,41 @@ def test_console_timeline_includes_update_phases(fleet: Fleet) -> None:
     assert "degraded: update of till" in console_page(fleet, "/nodes/n1/history").text
 
 
-def test_rollback_is_not_called_an_update(fleet: Fleet) -> None:
+def read_elements(fleet: Fleet, path: str, pattern: str) -> list[str]:
+    """Returns the text of each part of a console page that matches `pattern`."""
+    parts = re.findall(pattern, console_page(fleet, path).text, re.DOTALL)
+    return [" ".join(re.sub(r"<[^>]*>", " ", part).split()) for part in parts]
+
+
+def read_timeline(fleet: Fleet, query: str = "") -> list[str]:
+    return read_elements(fleet, f"/nodes/n1?{query}", r'<span class="kind">.*?</li>')
+
+
+def test_rollback_is_listed_once_and_explained_in_the_summary(fleet: Fleet) -> None:
     add_node_with_failed_update(fleet)
 
-    page = console_page(fleet, "/nodes/n1").text
-    assert "component updated" not in page
-    assert "update rolled back (till 2.0)" in page
+    rollback = f"rollback till from 1.0 to 2.0 rolled back {REASON}"
+    assert "component updated" not in console_page(fleet, "/nodes/n1").text
+    assert read_timeline(fleet, "kind=rollback") == [rollback]
+    assert read_timeline(fleet, "kind=update") == [rollback, "update till from 1.0 to 2.0 started"]
+    [summary] = read_elements(fleet, "/nodes/n1", r'<section id="summary".*?</section>')
+    assert f"The update of till from 1.0 to 2.0 was rolled back . Reason: {REASON}" in summary
+
+
+def test_timeline_merges_sources_by_time_and_can_be_viewed_in_the_past(fleet: Fleet) -> None:
+    fleet.add_node("n1")
+    fleet.advance(seconds=10)
+    earlier = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(time.time()))
+    for command in ("label node n1 a=b", "command ping n1", "label node n1 a=c"):
+        fleet.advance(seconds=5)
+        fleet.root.ctl(command)
+
+    timeline = read_timeline(fleet)
+    assert [entry.split()[0] for entry in timeline[:3]] == ["edit", "command", "edit"]
+    assert read_timeline(fleet, f"at={earlier}") == timeline[3:]
+    past_page = console_page(fleet, f"/nodes/n1?at={earlier}").text
+    assert re.search(r'href="\?kind=edit&amp;at=[^"#]+#timeline"', past_page)
+    assert console_page(fleet, "/nodes/n1?kind=other").status_code == 400
 
 
 def test_history_needs_only_the_domain_of_the_node(fleet: Fleet) -> None:

@@ -96,8 +96,8 @@ class Site:
         cells = re.findall(r"<td>(.*?)</td>", page.partition(f'"/nodes/{node}"')[2], re.DOTALL)
         yield "console list", read_cells(*cells[1:3])
         page = console_page(self.fleet, f"/nodes/{node}").text
-        cells = re.findall(r"<dt>(?:Health|Drift)</dt><dd>(.*?)</dd>", page, re.DOTALL)
-        yield "console page", read_cells(*cells)
+        cells = re.findall(r'<p class="answer">(.*?)</p>', page, re.DOTALL)
+        yield "console page", read_cells(*cells[:2])
 
     def _read_row(self, command: str) -> dict[str, str]:
         return next(csv.DictReader(self.root.ctl(command, "-o", "csv").out.splitlines()))

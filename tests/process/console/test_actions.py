@@ -146,7 +146,7 @@ def test_many_nodes_are_quarantined_and_one_is_released(running: Running) -> Non
 
 def test_maintenance_lasts_for_the_selected_duration(running: Running) -> None:
     running.operator.do("enter-maintenance", name=f"nodes/{THIRD}", duration="30m")
-    running.waits_for(f"/nodes/{THIRD}", "(maintenance scheduled) a test, until")
+    running.waits_for(f"/nodes/{THIRD}", "maintenance scheduled a test, until")
     running.operator.do("leave-maintenance", name=f"nodes/{THIRD}")
     running.waits_for(
         f"/nodes/{THIRD}", "End maintenance, Release from quarantine: unavailable while"

@@ -17,7 +17,7 @@ from urllib.parse import parse_qsl
 
 from souverix import v1
 from souverix.client import Client
-from souverix.console.pages.node import DECLARED_ASPECTS, HISTORY_KINDS
+from souverix.console.pages.node_timeline import DECLARED_ASPECTS, HISTORY_KINDS
 from souverix.v1 import artifact_pb2, node_pb2
 
 #: The messages and enums of the API.
