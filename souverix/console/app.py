@@ -188,7 +188,6 @@ class Renderer:
             "mode_bar": charts.draw_mode_bar,
             "progress_bar": charts.draw_progress_bar,
             "fraction_bar": charts.draw_fraction_bar,
-            "replay_bar": charts.draw_replay_bar,
             "percent": display.format_percent,
             "label": display.enum_label,
             "is_out_of_touch": is_node_unreachable,

@@ -52,16 +52,6 @@ def draw_progress_bar(done: int, failed: int, in_progress: int, total: int) -> M
     return _draw_bar(segments, f"{done} of {total} updated, {failed} failed")
 
 
-def draw_replay_bar(applied: int, received: int, total: int) -> Markup:
-    """Draws the replay progress of a node's backlog, with segments for applied, received and outstanding reports."""
-    unapplied_count = max(0, received - applied)
-    remaining_count = max(0, total - applied - unapplied_count)
-    segments = [("done", applied), ("arrived", unapplied_count), ("left", remaining_count)]
-    return _draw_bar(
-        segments, f"{applied} of {total} reports applied, {unapplied_count} more received"
-    )
-
-
 def draw_fraction_bar(part: int, whole: int) -> Markup:
     """Draws a bar that is filled to the fraction `part / whole`."""
     return _draw_bar([("arrived", part), ("left", whole - part)], f"{part}")

@@ -318,7 +318,7 @@ def _describe_local_event(event: TimelineEvent) -> Entry:
     return Entry(
         "observation",
         event.event_time,
-        title=local.type.replace("_", " ") + (f" ({release})" if component else ""),
+        title=local.type.replace("_", " ") + (f" ({release})" if release != component else ""),
         state="" if severity == "info" else severity,
         detail=local.text,
         actor="autonomous action" if is_from_agent else local.program,
