@@ -40,7 +40,7 @@ def test_first_screen_shows_health_drift_and_who_decides(page: Page) -> None:
     expect(page.locator("#desired-state")).to_contain_text("should be souverix-rempart-1.5.0")
     expect(page.locator("#authority")).to_contain_text(f"codecs of {REGION}")
     expect(page.locator("#authority")).to_contain_text(f"by user:{ADMIN} decides app version")
-    expect(page.get_by_role("row", name="app:limit")).to_contain_text("400")
+    expect(page.get_by_role("row", name="app version")).to_contain_text("souverix-rempart-1.4.6")
 
 
 def test_timeline_merges_all_kinds(page: Page) -> None:
