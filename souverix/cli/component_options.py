@@ -83,9 +83,6 @@ declaration_options = combined(
     ),
 )
 
-#: The field of `ComponentSpec` that each NAME=VALUE option sets.
-COMPONENT_FIELDS = {"versions": "target_version", "updaters": "updater"}
-
 
 @dataclass
 class _ComponentEdit:

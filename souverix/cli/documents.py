@@ -136,7 +136,7 @@ def read_document(path: str, encrypt: Encrypt = reject_secret) -> dict[str, Any]
     Raises BadInput and FilesUnusable.
     """
     location, text = read_text(path)
-    return _encrypt_mapping(read_document_text(text, location), location, encrypt)
+    return encrypt_mapping(read_document_text(text, location), location, encrypt)
 
 
 def read_documents(path: str, encrypt: Encrypt) -> Iterator[tuple[str, dict[str, Any]]]:
@@ -149,7 +149,7 @@ def read_documents(path: str, encrypt: Encrypt) -> Iterator[tuple[str, dict[str,
         if document is not None:
             location = f"{file}, document {document_number}"
             with prefix_errors(location):
-                mapping = _encrypt_mapping(document, "the document", encrypt)
+                mapping = encrypt_mapping(document, "the document", encrypt)
             yield location, mapping
 
 
@@ -162,7 +162,7 @@ def prefix_errors(location: str) -> Iterator[None]:
         raise BadInput(f"{location}: {error.message}", error.next_step) from error
 
 
-def _encrypt_mapping(document: Any, location: str, encrypt: Encrypt) -> dict[str, Any]:
+def encrypt_mapping(document: Any, location: str, encrypt: Encrypt) -> dict[str, Any]:
     """Returns a document with its secrets encrypted. Raises BadInput if it is not a mapping."""
     document = _encrypt_secrets(document, encrypt, ())
     if not isinstance(document, dict):

@@ -54,9 +54,10 @@ class FormHandler:
         # Imported lazily, so that the overview page does not have to wait for the CLI commands to load.
         from souverix.console.forms.submission import FormSubmission
         from souverix.console.resources.actions import build_resource_action
+        from souverix.console.resources.policy_editor import EDITOR_TITLES, PolicyEditor
 
         action = ACTIONS.get(name) or build_resource_action(name)
-        if action is None:
+        if action is None and name not in EDITOR_TITLES:
             return None
         form_id = (is_submitted and form.get("form_id")) or secrets.token_hex(16)
         # The key includes the values, because the browser's Back button lets a user reuse a form ID with new input.
@@ -64,7 +65,12 @@ class FormHandler:
         async with self._lock:
             response = self._responses.get(key)
             if response is None:
-                submission = FormSubmission(self._client, action, {**form, "form_id": form_id})
+                form = {**form, "form_id": form_id}
+                submission = (
+                    FormSubmission(self._client, action, form)
+                    if action
+                    else PolicyEditor(self._client, name, form)
+                )
                 response = await submission.handle(is_submitted=is_submitted)
             if response.notice:
                 # A result panel can contain a secret, so cache a redirect instead.
@@ -73,7 +79,7 @@ class FormHandler:
                     form["back"],
                     "This form was already submitted. Its result is shown only once.",
                 )
-                self._responses[key] = duplicate_response if action.result else response
+                self._responses[key] = duplicate_response if action and action.result else response
                 self._notice = response.notice if response.url else ""
             if len(self._responses) > MAX_CACHED_RESPONSES:
                 del self._responses[next(iter(self._responses))]

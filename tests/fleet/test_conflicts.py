@@ -331,7 +331,7 @@ def test_the_console_keeps_both_and_warns_before_closing_a_conflict(
     conflict = diverge(fleet, zone, "set policy zone/sip --config", "app:a=1", "b=1")
     form, edit = (
         "/do/edit-policy?name=domains/zone/policies/sip",
-        {"priority": "5", "reason": "test"},
+        {"document": "policy: {name: zone/sip, spec: {priority: 5}}", "reason": "test"},
     )
     assert f"would close conflict {conflict}" in console_page(fleet, form, edit).text
     assert f"closed conflict {conflict}" in console_page(fleet, form, edit, edit).text

@@ -125,7 +125,7 @@ def test_an_unknown_filter_field_gets_a_suggestion(fleet: Fleet, url: str, sugge
 def test_the_policy_form_offers_known_versions(fleet: Fleet) -> None:
     fleet.root.ctl("create policy global/sip --version sip=2.0 --yes")
 
-    assert ">sip=2.0</button>" in console_page(fleet, "/do/create-policy?domain=global").text
+    assert "sip</dt><dd><code>2.0<" in console_page(fleet, "/do/create-policy?domain=global").text
 
 
 def test_the_root_shows_a_disconnected_zone_as_an_outage_with_unknown_drift(fleet: Fleet) -> None:
@@ -167,7 +167,7 @@ def test_version_suggestions_cover_exactly_the_users_zones(tree: Fleet) -> None:
 
     page = console_page(tree, "/do/create-policy?domain=east", user=user)
 
-    assert re.findall(r">sip=(\w+)</button>", page.text) == ["east", "west"]
+    assert re.findall("sip</dt><dd><code>([^<]+)", page.text) == ["east, west"]
 
 
 def test_menu_counts_are_unknown_for_a_disconnected_zone(fleet: Fleet) -> None:

@@ -88,9 +88,11 @@ def test_the_policy_form_shows_the_plan_and_the_current_waves(fleet: Fleet) -> N
     wave = "canary: 10% tags:lab; min-succeeded=1"
     fleet.root.ctl(f"create policy global/sip --config app:port=1 --wave '{wave}' --yes")
 
-    assert f"{wave}</textarea>" in console_page(fleet, f"/do/edit-policy?name={POLICY}").text
-    creation = "/do/create-policy?domain=global&id=db&config=db:port=1&max-unavailable=1"
-    assert "node to update" in console_page(fleet, creation).text
+    assert "minSucceeded: 1" in console_page(fleet, f"/do/edit-policy?name={POLICY}").text
+    creation = "/do/create-policy?domain=global"
+    spec = "{components: {db: {configuration: {port: 1}}}, strategy: {maxUnavailable: 1}}"
+    typed = {"document": f"policy: {{name: global/db, spec: {spec}}}"}
+    assert "node to update" in console_page(fleet, creation, typed).text
 
 
 def test_the_job_form_shows_the_plan(fleet: Fleet) -> None:
@@ -134,14 +136,6 @@ def test_a_strategy_is_removed(fleet: Fleet) -> None:
     spec = fleet.root.ctl("get policy global/sip -o json").json["policy"]["spec"]
     assert spec == {"components": {"app": {"configuration": {"port": 1}}}}
     assert "Remove strategy" not in console_page(fleet, PAGE).text
-
-
-def test_an_edit_without_a_plan_is_saved(fleet: Fleet) -> None:
-    fleet.root.ctl("create policy global/sip --config app:port=1")
-
-    console_page(fleet, f"/do/edit-policy?name={POLICY}", {"display-name": "Voice"}, {})
-
-    assert "Voice" in fleet.root.ctl("describe policy global/sip").out
 
 
 def test_a_freeze_is_overridden_with_a_reason(fleet: Fleet) -> None:
@@ -190,3 +184,25 @@ def test_button_for_an_already_declared_fix_links_to_its_rollout_or_node(fleet: 
         page = console_page(fleet, fix_button(domain, "rollout status global/sip"))
         assert "Rollout status" in page.text
     assert fix_button("zone", "command apply-desired n1") == "/nodes/n1"
+
+
+def test_the_page_shows_where_a_rollout_is_waiting(fleet: Fleet) -> None:
+    zone, island = fleet.add_controller("zone"), fleet.add_air_gapped_controller("island")
+    fleet.root.send_bundle(island)
+    for name, controller in (("n1", fleet.root), ("z1", zone), ("i1", island)):
+        fleet.add_node(name, controller)
+    fleet.root.ctl("create policy global/sip --config app:port=1 --soak-time 1s --yes")
+    for sender, receiver in ((fleet.root, island), (island, fleet.root)):
+        fleet.advance(seconds=30)
+        sender.send_bundle(receiver)
+    fleet.root.ctl("set policy global/sip --config app:port=2 --soak-time 1h --wave 'lab: id = n1'")
+    fleet.advance(seconds=10)
+    fleet.partition(zone)
+    fleet.advance(seconds=180)
+
+    text = " ".join(re.sub("<[^>]+>", "", console_page(fleet, PAGE).text).split())
+
+    assert "Not safe to advance yet" in text
+    assert "Waiting in global (wave: lab)" in text
+    # The island has completed only the previous revision.
+    assert re.search("zone disconnected Last known.* global updating .* island air-gapped", text)

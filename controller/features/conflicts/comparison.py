@@ -30,7 +30,6 @@ from google.protobuf.json_format import MessageToDict, ParseDict
 
 from controller.fleet.audit.changes import changes_between, truncate_value
 from controller.fleet.state_view import StateView, exists, find_node_placement
-from controller.fleet.three_way_merge import Document, Path, merge_documents
 from controller.fleet.twin.fields import (
     check_desired_state,
     check_domain_spec,
@@ -57,6 +56,7 @@ from federation.events.codec import Write
 from federation.events.identifiers import Aspect, Dot, Key, Origin
 from federation.events.merge import pick_winner
 from souverix.internal.v1 import event_pb2
+from souverix.three_way_merge import Document, Path, merge_documents
 from souverix.v1 import conflict_pb2
 
 #: Maximum number of values that are compared.

@@ -28,6 +28,13 @@ def count_nodes(waves: Iterable[Counts], *states: str) -> int:
     return sum(getattr(wave, state) for wave in waves for state in states)
 
 
+def defer_active_nodes(waves: Iterable[Counts]) -> None:
+    """Recounts a disconnected domain's active nodes as deferred, in place."""
+    for wave in waves:
+        wave.deferred += count_nodes([wave], *ACTIVE)
+        wave.ready = wave.draining = wave.updating = wave.soaking = 0
+
+
 def sum_by_wave(domains: Sequence[Sequence[Counts]]) -> list[Counts]:
     """Sums the node counts of several domains, wave by wave.
 

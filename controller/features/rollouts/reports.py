@@ -14,7 +14,19 @@ from controller.auth.caller import Caller
 from controller.features.nodes.reads import take_node_snapshot
 from controller.features.rollouts.accounts import outstanding_slots
 from controller.features.rollouts.api import require_rollout_status, resolve_readable_run
-from controller.features.rollouts.counts import ACTIVE, NODE_STATES, count_nodes
+from controller.features.rollouts.counts import (
+    ACTIVE,
+    NODE_STATES,
+    Counts,
+    count_nodes,
+    defer_active_nodes,
+    sum_by_wave,
+)
+from controller.features.rollouts.domain_progress import (
+    STATES_BY_STATUS,
+    classify_progress,
+    group_progress,
+)
 from controller.features.rollouts.groups import find_group_blocking_run
 from controller.features.rollouts.nodes import (
     NodeClass,
@@ -50,6 +62,7 @@ from controller.fleet.revisions.sites import list_connected_subtree
 from controller.fleet.rollouts.strategy import disruption_budget
 from controller.fleet.supply.installed import InstalledComponent
 from controller.fleet.twin.domain import is_known_domain
+from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.redundancy_groups import GroupIndex
 from controller.replica.node_rules import get_current_freshness
@@ -160,7 +173,40 @@ class RolloutReports(ServicePart):
             )
             for position in page_positions
         )
+        reply.progress.extend(_iter_progress(status, domain_reports, freshness, desired_states))
         return reply
+
+
+def _iter_progress(
+    status: rollout_pb2.Rollout,
+    domains: Sequence[_DomainReport],
+    freshness: Freshness,
+    desired_states: DesiredStates,
+) -> Iterator[rollout_pb2.RolloutProgress]:
+    """Yields the rows of `ExplainRolloutResponse.progress`. The first of `domains` is the requested one."""
+    top = domains[0].rollout
+    if top.job and top.job.has_expired(domains[0].selection.snapshot.now_ms):
+        return  # The steps of an expired job are pruned, so its nodes can no longer be counted.
+    reports = {each.rollout.run.domain: each for each in domains if len(each.selection.rows)}
+    last_known = freshness.unreachable_domains(list(reports))
+    wave_count, rows = len(status.strategy.waves) + 1, []
+    for name, report in reports.items():
+        row = rollout_pb2.RolloutProgress(
+            domain=name,
+            domain_count=1,
+            waves=report.count_waves(top.target, wave_count),
+            separate=report.rollout.site != top.site,
+            last_known=name in last_known,
+            as_of_time=freshness.as_of(name) if name in last_known else None,
+        )
+        are_all_open = top.is_stable or top.is_aborted or report.rollout.local_stops
+        open_count = wave_count if are_all_open else max(1, status.released_waves)
+        row.status = classify_progress(row, open_count, is_unreachable=report.is_unreachable)
+        rows.append(row)
+    for row in group_progress(rows):
+        if row.domain and (example := reports[row.domain].find_example(row.status, desired_states)):
+            row.example.CopyFrom(example)
+        yield row
 
 
 def _iter_missing_components(domains: Sequence[_DomainReport]) -> Iterator[str]:
@@ -191,6 +237,26 @@ class _DomainReport(NamedTuple):
     def count_remaining_nodes(self) -> int:
         """Returns how many of the domain's own nodes are not known to have finished their update."""
         return int(self.selection.in_state(*ACTIVE, "deferred").sum())
+
+    def count_waves(self, target: str, wave_count: int) -> list[Counts]:
+        """Counts the progress of the domain's own nodes towards the revision `target`, in `wave_count` waves."""
+        waves = self.selection.counts(len(self.rollout.strategy.waves) + 1)
+        if self.rollout.target != target:
+            # For example, the revision is withheld from a site. Success with another revision is no progress.
+            waves = [Counts(deferred=count_nodes([wave], *NODE_STATES)) for wave in waves]
+        elif self.is_unreachable:
+            defer_active_nodes(waves)
+        return sum_by_wave([[Counts()] * wave_count, waves])
+
+    def find_example(
+        self, status: str, desired_states: DesiredStates
+    ) -> rollout_pb2.RolloutNode | None:
+        """Returns a node of the earliest wave among those that give the domain its progress status, if any do."""
+        selection, states = self.selection, STATES_BY_STATUS.get(status)
+        if not states or not len(indexes := np.flatnonzero(selection.in_state(*states))):
+            return None
+        index = int(indexes[selection.waves[indexes].argmin()])
+        return self.describe_node(index, NODE_STATES[selection.states[index]], desired_states)
 
     def budget_usage(self, remaining_in_site: int) -> Iterator[rollout_pb2.RolloutDomain]:
         """Yields the domain's budget usage, if the domain takes part in the rollout.

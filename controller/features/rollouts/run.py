@@ -22,11 +22,11 @@ from controller.features.rollouts.accounts import (
     write_off,
 )
 from controller.features.rollouts.counts import (
-    ACTIVE,
     FAILED,
     NODE_STATES,
     UNFINISHED,
     count_nodes,
+    defer_active_nodes,
     sum_by_wave,
 )
 from controller.features.rollouts.nodes import LocalNodeSummary
@@ -221,9 +221,7 @@ def _has_aborted_locally(
 
 def mark_unreachable(record: RolloutRun, rollout: Rollout) -> None:
     """Adjusts a copy of a disconnected domain's record, so that no wave waits for the domain."""
-    for wave in record.waves:
-        wave.deferred += count_nodes([wave], *ACTIVE)
-        wave.ready = wave.draining = wave.updating = wave.soaking = 0
+    defer_active_nodes(record.waves)
     record.awaited_domains = 0
     del record.waits[:]
     if record.candidate.node:

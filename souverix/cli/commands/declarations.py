@@ -114,7 +114,7 @@ def _read_resource_documents(paths: Sequence[Path]) -> Iterator[tuple[str, dict[
         files = {file.resolve(): file for file in find_resource_files(path)}
         for real_path, file in files.items():
             if real_path not in read_files:
-                for located_document in read_documents(str(file), _reject_plaintext_secret):
+                for located_document in read_documents(str(file), reject_plaintext_secret):
                     read_files.add(real_path)
                     yield located_document
         # An empty path, such as a submodule that was not checked out, would make --prune delete its resources.
@@ -185,7 +185,8 @@ def find_resource_files(path: Path) -> Iterator[Path]:
             yield file
 
 
-def _reject_plaintext_secret(text: str, field_path: tuple[str, ...]) -> str:
+def reject_plaintext_secret(text: str, field_path: tuple[str, ...]) -> str:
+    """Always raises BadInput. It is the `Encrypt` function for resource files."""
     raise BadInput(
         f"{'.'.join(field_path)} is a plaintext secret, which must not be stored in a repository",
         "encrypt it with `souverixctl create secrets -f FILE`",

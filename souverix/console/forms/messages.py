@@ -10,6 +10,11 @@ from souverix.console import display
 from souverix.console.forms.action import Form, FormAction, FormOutcome, split_lines
 from souverix.console.forms.command_line import CommandLine, InvalidFieldValue
 
+PREVIEW_CHANGED = (
+    "The preview has changed since you last saw it. No changes were made. Review it and "
+    "confirm again."
+)
+
 _FLAG = re.compile(r"(?<![\w'-])--([a-z][a-z-]+)")
 #: Matches an API field or method name that is the subject of a message.
 _API_SUBJECT = re.compile(r"^((\w+\.)?spec\.\S+|souverix\.v1\.\S+|\w+_id) (?=[a-z])")
@@ -19,11 +24,11 @@ _FIELD_BEFORE_VALUE = re.compile(r"^((\w+\.)?spec\.\S+|\w+_id) (?=')")
 _IRRELEVANT_HINT = re.compile("souverixctl|`|^correct ")
 
 
-def format_message(command_line: CommandLine, text: str) -> str:
+def format_message(command_line: CommandLine | None, text: str) -> str:
     """Formats a message as a sentence, replacing option names with field labels and dropping CLI hints."""
 
     def replace_flag(match: re.Match[str]) -> str:
-        field = command_line.fields.get(match[1])
+        field = command_line.fields.get(match[1]) if command_line else None
         return f"“{field.label if field and field.label else match[1].replace('-', ' ')}”"
 
     first_clause, *other_clauses = _API_SUBJECT.sub(
@@ -38,7 +43,7 @@ def format_message(command_line: CommandLine, text: str) -> str:
     return f"{text.removesuffix('.')}."
 
 
-def format_error(command_line: CommandLine, error: ClientError) -> str:
+def format_error(command_line: CommandLine | None, error: ClientError) -> str:
     """Formats an error and its suggested remedy for display in a form."""
     if error.outcome_unknown:
         return "The controller did not confirm the change, so its outcome is unknown. It is safe to retry."
@@ -67,10 +72,6 @@ def find_error_field(command_line: CommandLine, form: Form, error: ClientError) 
         filters = [name for name in ("filter", "wave", "condition") if form.get(name)]
         if path == ["filter"] and len(filters) == 1:
             candidates += filters
-        if "target_version" in path:
-            candidates.append("version")
-        if "configuration" in path:
-            candidates.append("config")
         if error.code is StatusCode.ALREADY_EXISTS or "".join(path).endswith("_id"):
             candidates.append("id")
     if not isinstance(error, ApiError) or error.code is StatusCode.INVALID_ARGUMENT:

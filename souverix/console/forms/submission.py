@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -26,7 +26,6 @@ from souverix.console.forms.action import (
 )
 from souverix.console.forms.command_line import CommandLine, abbreviate_name
 from souverix.console.forms.runner import run_command
-from souverix.console.forms.versions import list_known_versions
 from souverix.console.view import PageView
 from souverix.v1 import command_pb2, node_pb2
 
@@ -40,7 +39,6 @@ class FormInput(NamedTuple):
     choices: Mapping[str, str]
     is_required: bool
     is_collapsed: bool
-    suggestions: Sequence[str]
 
 
 class FormSubmission:
@@ -152,7 +150,7 @@ class FormSubmission:
             and (action.preview or self._page["changes"] or not command_line.fields[name].label)
         }
         targets = [getattr(write.request, "name", "") for write in outcome.writes]
-        self._page["previewed"] = _digest(
+        self._page["previewed"] = compute_digest(
             previewed_values,
             targets,
             _count_nodes(outcome),
@@ -168,15 +166,12 @@ class FormSubmission:
             and confirmed_digest != self._page["previewed"]
             and not self._page["alert"]
         ):
-            self._page["alert"] = (
-                "The preview has changed since you last saw it. No changes were made. Review it and "
-                "confirm again."
-            )
+            self._page["alert"] = messages.PREVIEW_CHANGED
         return bool(confirmed_digest == self._page["previewed"])
 
     async def _write(self, values: FormValues) -> FormResponse:
         action, arguments_by_target = self._action, self._line.build_runs(values)
-        write_id = _digest(self._form["form_id"], action.command, arguments_by_target)
+        write_id = compute_digest(self._form["form_id"], action.command, arguments_by_target)
         outcome = await run_command(
             self._client, self._line, arguments_by_target, self._form, write_id
         )
@@ -189,7 +184,9 @@ class FormSubmission:
         notice += messages.format_caveats(outcome)
         if action.result or outcome.failures:
             return FormResponse(await self._build_view(), notice=notice)
-        return FormResponse(url=_created_resource_url(outcome) or self._form["back"], notice=notice)
+        return FormResponse(
+            url=get_created_resource_url(outcome) or self._form["back"], notice=notice
+        )
 
     async def _display_outcome(self, outcome: FormOutcome, panel: Panel | None) -> None:
         failures = defaultdict(list)
@@ -259,16 +256,11 @@ class FormSubmission:
         is_default = value == field.value or (kind, value) == ("checkbox", "no")
         is_collapsed = field.is_advanced and is_default and field.name not in self._errors
         is_required = self._line.is_required(field.name)
-        suggestions: Sequence[str] = ()
-        if field.name == "version" and kind == "lines":
-            with suppress(ClientError):
-                suggestions = await list_known_versions(self._client)
-        return FormInput(
-            field, "select" if choices else kind, choices, is_required, is_collapsed, suggestions
-        )
+        return FormInput(field, "select" if choices else kind, choices, is_required, is_collapsed)
 
 
-def _digest(*parts: object) -> str:
+def compute_digest(*parts: object) -> str:
+    """Returns a digest that identifies a preview or a write."""
     return hashlib.sha256(repr(parts).encode()).hexdigest()
 
 
@@ -280,7 +272,7 @@ def _count_nodes(outcome: FormOutcome) -> int:
     )
 
 
-def _created_resource_url(outcome: FormOutcome) -> str:
+def get_created_resource_url(outcome: FormOutcome) -> str:
     """Returns the URL of the created resource, or an empty string if it has no page at this controller yet."""
     reply = outcome.reply
     if not type(reply).__name__.startswith(("Create", "Issue")) or reply.receipt.arrival_pending:

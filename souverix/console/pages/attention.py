@@ -201,7 +201,7 @@ def _build_policy_form_url(verb: str, name: str, options: list[str], return_url:
     domain, _, policy = name.partition("/")
     action, form = "create-policy", {"domain": domain, "id": policy}
     if verb == "set":
-        action, form = "change-version", {"name": f"domains/{domain}/policies/{policy}"}
+        action, form = "edit-policy", {"name": f"domains/{domain}/policies/{policy}"}
     for option, value in zip(options[::2], options[1::2], strict=False):
         field = option.removeprefix("--")
         form[field] = f"{form[field]}\n{value}" if field in form else value

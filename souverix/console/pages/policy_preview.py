@@ -11,7 +11,8 @@ from souverix.console.forms.action import FormOutcome, Panel
 from souverix.v1 import policy_pb2
 
 
-async def _load_preview(client: AsyncClient, outcome: FormOutcome) -> Mapping[str, Any]:
+async def load_preview(client: AsyncClient, outcome: FormOutcome) -> Mapping[str, Any]:
+    """Returns the template values for the outcome's plan, and sets the outcome's node count."""
     preview = outcome.plan
     if not isinstance(preview, policy_pb2.PreviewPolicyResponse):
         return {"preview": None}
@@ -27,4 +28,4 @@ async def _load_preview(client: AsyncClient, outcome: FormOutcome) -> Mapping[st
     }
 
 
-PREVIEW = Panel("policy-preview", _load_preview)
+PREVIEW = Panel("policy-preview", load_preview)

@@ -62,22 +62,6 @@ def _define_control(verb: str, description: str, *states: str) -> dict[str, Form
 
 
 ACTIONS = {
-    "change-version": FormAction(
-        "Change version",
-        "Edits the policy's versions. If the policy has a rollout strategy, the new revision starts "
-        "with the first wave.",
-        "set policy {name}",
-        (
-            Field("version", "Versions", hint="One per line, such as sip=2.1.0.", is_required=True),
-            Field(
-                "wave",
-                "Waves",
-                hint="One per line, such as 10%. Leave empty to keep the current waves.",
-                is_advanced=True,
-            ),
-        ),
-        preview=PREVIEW,
-    ),
     "undo-rollout": FormAction(
         "Undo rollout",
         "Restores an earlier revision of the policy, and rolls it out like any other edit.",

@@ -23,6 +23,7 @@ from souverix.client.rollouts import (
 from souverix.console.display import enum_label, humanize_message
 from souverix.console.forms.action import get_denial_reason
 from souverix.console.lists import Columns, fetch_page
+from souverix.console.pages.rollout_verdict import build_verdict, describe_waves, find_wait
 from souverix.console.view import PageView
 from souverix.v1 import job_pb2, policy_pb2, rollout_pb2
 
@@ -125,6 +126,10 @@ async def show_rollout(
         "can_view_whole": bool(rollout.share_domain)
         and not await get_denial_reason(client, "RolloutService/ListRollouts", rollout.domain),
         "report": nodes.reply,
+        "verdict": build_verdict(rollout, nodes.reply),
+        "wait": find_wait(rollout, nodes.reply),
+        "wave_states": describe_waves(rollout),
+        "sites": sorted(nodes.reply.sites, key=_rank_site),
         "nodes": nodes,
         "content": json.dumps(spec, indent=2, ensure_ascii=False, sort_keys=True),
         "denial": denial,
@@ -133,6 +138,11 @@ async def show_rollout(
     return PageView(
         "rollout", f"Rollout {rollout.id}", values, rollout.share_domain or rollout.domain
     )
+
+
+def _rank_site(site: rollout_pb2.RolloutSite) -> int:
+    """Sorts stopped sites first, and completed sites last."""
+    return {"paused": 0, "aborted": 0, "completed": 2}.get(enum_label(site, "state"), 1)
 
 
 async def _get_policy_or_job(client: AsyncClient, rollout: rollout_pb2.Rollout) -> Any:

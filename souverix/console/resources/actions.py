@@ -15,6 +15,7 @@ from souverix.console.forms.command_line import is_safe, safe_options
 from souverix.console.pages import policy_preview
 from souverix.console.resources.editing import ResourceEditor
 from souverix.console.resources.fields import adapt_help_text, build_fields
+from souverix.console.resources.policy_editor import EDITOR_TITLES
 from souverix.v1 import access_pb2
 
 _NAME = Field(
@@ -66,17 +67,10 @@ _ACCESS = Panel("access-preview", _load_access_preview)
 
 #: `FormAction` fields that override the generated defaults, by action name.
 _OVERRIDES: dict[str, dict[str, Any]] = {
-    "create-policy": {
-        "description": (
-            "A policy declares versions and configuration for the nodes in this domain and its subdomains."
-        ),
-        "preview": policy_preview.PREVIEW,
-    },
     "create-job": {
         "description": "A job runs a command once on each selected node, in waves.",
         "preview": Panel("job-preview", _load_job_preview),
     },
-    "edit-policy": {"preview": policy_preview.PREVIEW},
     "delete-policy": {"preview": policy_preview.PREVIEW},
     "create-role-binding": {
         "title": "Grant access",
@@ -89,10 +83,10 @@ _OVERRIDES: dict[str, dict[str, Any]] = {
 
 
 def build_resource_action(name: str) -> FormAction | None:
-    """Builds the action for a name such as "edit-policy". Returns None if there is no such form."""
+    """Builds the action for a name such as "edit-node". Returns None if no such form is generated."""
     verb, _, kind_name = name.partition("-")
     kind = all_resources().get(kind_name)
-    if kind is None or verb not in _VERBS or name in _NEED_FILES:
+    if kind is None or verb not in _VERBS or name in _NEED_FILES or name in EDITOR_TITLES:
         return None
     group, build_action, past_tense = _VERBS[verb]
     past_tense = "revoked" if verb == "delete" and kind.request_type("Revoke") else past_tense

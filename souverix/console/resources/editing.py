@@ -15,10 +15,7 @@ from operator import attrgetter
 from typing import Any
 
 import click
-from google.protobuf.json_format import MessageToDict
 
-from souverix.cli.commands.fleet.strategy import format_wave, parse_wave
-from souverix.cli.component_options import COMPONENT_FIELDS
 from souverix.cli.options import to_kebab_case
 from souverix.cli.output.json_yaml import read_flag_value
 from souverix.cli.output.times import duration_seconds
@@ -27,19 +24,15 @@ from souverix.cli.resources import Resource
 from souverix.client import AsyncClient, BadInput
 from souverix.console.forms.action import Field, Form, FormDraft, split_lines
 from souverix.console.resources.fields import build_fields
-from souverix.formatting import enum_name, format_exact_duration, normalize_numbers
+from souverix.formatting import enum_name, format_exact_duration
 from souverix.trust.secret_values import PREFIX
-from souverix.v1.rollout_pb2 import RolloutWave
 
-#: The placeholder for an encrypted value. The value is preserved as long as its line is unchanged.
+#: The placeholder for an encrypted value.
 SECRET = "(secret)"  # noqa: S105 - A placeholder, not a secret.
 
 #: Marks a list item that cannot be represented on one line, such as a label with a newline. Lists are replaced as a
 #: whole, so saving such a list would alter the item.
 UNEDITABLE = "(not editable here)"
-
-#: Options that update individual keys instead of replacing the whole value.
-_PER_KEY_OPTIONS = ("assignments", *COMPONENT_FIELDS)
 
 
 class ResourceEditor:
@@ -56,7 +49,8 @@ class ResourceEditor:
         }
         self.fields = build_fields(editable_options)
         self._labels = {field.name: field.label for field in self.fields}
-        self.fields += [Field(name) for name in ("unset", "unset-config") if name in options]
+        if "unset" in options:
+            self.fields.append(Field("unset"))
 
     async def prepare(self, client: AsyncClient, form: Form) -> FormDraft:
         """Merges the user's changes with the current resource, and returns the draft to preview or write.
@@ -75,10 +69,7 @@ class ResourceEditor:
         original_fields, merged_fields = current_fields, current_fields
         if form.get("before"):
             original_fields = self._parse_original(form["before"])
-            submitted_fields = {
-                field: _add_component_prefix(resource.spec, field, split_lines(form[field]))
-                for field in current_fields
-            }
+            submitted_fields = {field: split_lines(form[field]) for field in current_fields}
             merged_fields = {
                 field: self._merge(
                     field, original_fields[field], submitted_fields[field], current_fields[field]
@@ -90,19 +81,11 @@ class ResourceEditor:
         ]
         values: dict[str, list[str]] = {}
         for name in changed_fields:
-            for option, value in self._diff_options(
-                name, current_fields[name], merged_fields[name]
-            ):
+            for option, value in self._build_options(name, merged_fields[name]):
                 values.setdefault(option, []).append(value)
         alert = ""
-        if any(line.partition("=")[2].strip() == SECRET for line in values.get("config", ())):
-            alert = (
-                f"Secrets cannot be renamed or copied in the console. Leave each {SECRET} line unchanged, "
-                "or delete it."
-            )
         if any(line.endswith(UNEDITABLE) for lines in values.values() for line in lines):
             alert = f"Saving would alter a line marked {UNEDITABLE}. Replace that line, or use the command line."
-        if alert:
             values = {}
         if values:
             values |= {"name": [resource.name], "etag": split_lines(resource.etag)}
@@ -157,16 +140,10 @@ class ResourceEditor:
         edited_keys = set(map(key, (*added_lines, *_without(original_lines, submitted_lines))))
         return [*(line for line in current_lines if key(line) not in edited_keys), *added_lines]
 
-    def _diff_options(
-        self, name: str, old_lines: list[str], new_lines: list[str]
-    ) -> Iterator[tuple[str, str]]:
-        """Yields the (option, value) pairs that change a field from `old_lines` to `new_lines`."""
+    def _build_options(self, name: str, new_lines: list[str]) -> Iterator[tuple[str, str]]:
+        """Yields the (option, value) pairs that set a field to `new_lines`."""
         option = self._options[name]
-        if option.name in _PER_KEY_OPTIONS:
-            yield from ((name, line) for line in _without(new_lines, old_lines))
-            for key in _without(list(map(_line_key, old_lines)), list(map(_line_key, new_lines))):
-                yield ("unset-config", key) if name == "config" else (name, f"{key}=")
-        elif new_lines:
+        if new_lines:
             yield from ((name, line) for line in new_lines)
         else:
             yield (name, "no") if option.secondary_opts else ("unset", name)
@@ -174,29 +151,10 @@ class ResourceEditor:
     def _change_row(
         self, name: str, old_lines: list[str], new_lines: list[str]
     ) -> tuple[str, str, str]:
-        if self._options[name].name in _PER_KEY_OPTIONS:
-            old_lines, new_lines = _without(old_lines, new_lines), _without(new_lines, old_lines)
         return self._labels[name], "\n".join(old_lines), "\n".join(new_lines)
 
     def _field_lines(self, spec: Any, name: str) -> list[str] | None:
         """Returns a field's value in its option's syntax, or None if a form cannot edit it."""
-        if name == "config" and "unset-config" in self._options:
-            return [
-                f"{component}:{key}={text}"
-                for component, component_spec in sorted(spec.components.items())
-                for key, text in flatten_config(
-                    normalize_numbers(MessageToDict(component_spec.configuration))
-                )
-                if _is_plain_key(key.replace(".", ""))
-            ]
-        if name == "wave":
-            return list(map(_format_wave_line, spec.strategy.waves))
-        if part := COMPONENT_FIELDS.get(str(self._options[name].name)):
-            parts = {
-                key: getattr(component_spec, part)
-                for key, component_spec in spec.components.items()
-            }
-            return [f"{key}={text}" for key, text in sorted(parts.items()) if text]
         if not (spec_field := find_option_field(spec, self._options[name])):
             return None
         path, field = spec_field
@@ -226,28 +184,6 @@ def flatten_config(document: Mapping[str, Any], prefix: str = "") -> Iterator[tu
             yield from flatten_config(value, f"{key}.")
         else:
             yield key, _format_value(value)
-
-
-def _add_component_prefix(spec: Any, name: str, lines: list[str]) -> list[str]:
-    """Prefixes version and configuration lines with the component name, if the spec has exactly one component.
-
-    The prefilled lines always include the name, so edited lines must also include it to be matched.
-    """
-    if len(components := list(getattr(spec, "components", ()))) != 1:
-        return lines
-    if name == "version":
-        return [line if "=" in line else f"{components[0]}={line}" for line in lines]
-    if name == "config":
-        return [line if ":" in _line_key(line) else f"{components[0]}:{line}" for line in lines]
-    return lines
-
-
-def _format_wave_line(wave: RolloutWave) -> str:
-    line = format_wave(wave)
-    with suppress(BadInput):
-        if parse_wave(line) == wave:
-            return line
-    return f"{json.dumps(line)} {UNEDITABLE}"
 
 
 def _format_item(*parts: str) -> str:

@@ -15,15 +15,12 @@ COLLAPSE_THRESHOLD = 5
 
 _COMMON_OPTIONS = {
     "component-type",
-    "config",
     "drift-correction",
-    "enforced",
     "kind",
     "label",
-    "node-tag",
     "tag",
 }
-_COMMON_OPTIONS |= {"digest", "filter", "version", "wave", "action"}
+_COMMON_OPTIONS |= {"digest", "filter", "wave", "action"}
 
 #: Options that get no visible field, because they only support or duplicate other options.
 _OMITTED_OPTIONS = {
@@ -33,24 +30,18 @@ _OMITTED_OPTIONS = {
     "reason",
     "selector",
     "unset",
-    "unset-config",
 }
 
 #: Labels and hints for options whose name or help text is unsuitable for a form.
 _LABELS_AND_HINTS = {
     "action": ("Action", "The command to run on each node, such as restart or run-script calibrate."),
-    "config": ("Configuration", "One value per line, such as sip:log.level=info. Do not enter secrets here."),
-    "config-mode": ("Configuration mode", "Merge keeps values from lower-precedence policies. Replace discards them."),
     "digest": ("Digest", "The content digest, as sha256:…. Use the command line to upload the content."),
-    "enforced": ("Enforced", "Subdomains cannot override an enforced policy."),
     "filter": ("Node filter", "For example, tags:lab. Leave empty to select all nodes."),
     "gate": ("Enforcement", ""),
     "id": ("Name", ""),
     "label": ("Labels", "One per line, such as site=harbour."),
     "member": ("Members", "One per line: user:alice (certificate), oidc:alice@corp or group:noc@corp (OIDC)."),
     "min-battery": ("Minimum battery charge (%)", ""),
-    "node-tag": ("Node tags", "Selects only nodes with these tags, one per line. Leave empty for all nodes."),
-    "policy-version": ("Policy label", "Your own label for this version of the policy, such as v2.1."),
     "purl": ("Package URL", ""),
     "requires-online": ("Only while online", ""),
     "role": (
@@ -59,8 +50,6 @@ _LABELS_AND_HINTS = {
 "Domain admins also edit policies and grant access."),
     ),
     "tag": ("Tags", "One per line."),
-    "updater": ("Added components", "One component and its updater per line, such as redis=systemd."),
-    "version": ("Versions", "One per line, such as sip=2.1.0."),
     "vulnerability": ("Vulnerability", "An advisory ID, such as CVE-2024-3094."),
     "wave": ("Waves", "One per line: a percentage such as 10%, or a filter. The remaining nodes come last."),
 }  # fmt: skip

@@ -27,6 +27,7 @@ from souverix.console.forms.action import get_denial_reason, get_denial_reasons
 from souverix.console.lists import Listing, fetch_page, paginate
 from souverix.console.resources.actions import build_resource_action
 from souverix.console.resources.editing import flatten_config
+from souverix.console.resources.policy_editor import EDITOR_TITLES
 from souverix.console.view import PageView
 from souverix.formatting import normalize_numbers
 from souverix.v1 import domain_pb2
@@ -214,10 +215,11 @@ async def _load_buttons(
     buttons = []
     for verb in verbs:
         name = (verb == "create" and _CREATE_ACTIONS.get(kind_name)) or f"{verb}-{kind_name}"
-        if action := ACTIONS.get(name) or build_resource_action(name):
+        action = ACTIONS.get(name) or build_resource_action(name)
+        if title := action.title if action else EDITOR_TITLES.get(name):
             method = _find_method(all_resources()[kind_name], *methods[verb])
             denials = await get_denial_reasons(client, method, root, domains)
-            buttons.append(ResourceButton(name, action.title, denials))
+            buttons.append(ResourceButton(name, title, denials))
     return buttons
 
 

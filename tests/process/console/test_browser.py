@@ -129,15 +129,6 @@ def test_the_picked_domain_survives_opening_a_node(browser: Browser, stage: Stag
         )
 
 
-def test_a_suggested_version_replaces_only_its_component(browser: Browser, stage: Stage) -> None:
-    with opened(browser, stage.console()) as page:
-        page.goto(f"/do/create-policy?domain={TOP}&version=app=1&version=db=2")
-        page.get_by_role("button", name="app=souverix-rempart-1.4.7").click()
-        expect(page.get_by_label("Versions", exact=True)).to_have_value(
-            "db=2\napp=souverix-rempart-1.4.7"
-        )
-
-
 def test_page_updates_automatically(page: Page, stage: Stage) -> None:
     page.goto(f"/nodes/{CRANE}")
     stage.run(f"label node {CRANE} paint=orange", HARBOUR)

@@ -67,7 +67,7 @@ async def test_no_field_of_any_form_opens_a_file(
     # The same watch does see a file that a command reads.
     with suppress(ClientError):
         await runner.run_command(
-            client, CommandLine(FORMS["create-policy"]), {"": ["a/b", f"--file={marker}"]}, {}
+            client, CommandLine(FORMS["create-job"]), {"": ["a/b", f"--file={marker}"]}, {}
         )
     assert str(marker) in opened
 

@@ -9,22 +9,17 @@ import pytest
 
 from souverix.client import AsyncClient, BadInput, ClientError, Context
 from souverix.console.form_handler import FormHandler
-from souverix.trust.secret_values import PREFIX
-from souverix.v1 import enrollment_pb2, node_pb2, policy_pb2
+from souverix.v1 import enrollment_pb2, node_pb2
 
 
 class Controller(AsyncClient):
-    """Has a policy with a secret and a node with a label of two lines, and creates tokens."""
+    """Has a node with a label of two lines, and creates tokens."""
 
     def __init__(self) -> None:
         super().__init__(Context(server="127.0.0.1:1"))
         self.written_count = 0
 
     async def call(self, request: Any) -> Any:
-        if isinstance(request, policy_pb2.GetPolicyRequest):
-            policy = policy_pb2.Policy(name=request.name, etag="1")
-            policy.spec.components["app"].configuration["key"] = f"{PREFIX}x"
-            return policy_pb2.GetPolicyResponse(policy=policy)
         if isinstance(request, node_pb2.GetNodeRequest):
             spec = node_pb2.NodeSpec(labels={"note": "x\nrole=core"})
             return node_pb2.GetNodeResponse(node=node_pb2.Node(name=request.name, spec=spec))
@@ -51,6 +46,7 @@ async def opened(action: str, **form: str) -> Any:
         ("quarantine", {"name": "nodes/", "domain": "d"}),
         ("restart", {"filter": "kind = RELAY"}),
         ("restore-value", {"name": "conflicts/a\nconflicts/b", "winner": "c"}),
+        ("create-job", {"name": "nodes/a", "domain": "d"}),
         ("create-policy", {"name": "nodes/a", "domain": "d"}),
     ],
 )
@@ -64,9 +60,9 @@ async def test_target_node_is_displayed_for_any_name_prefix() -> None:
 
 
 async def test_link_cannot_set_a_hidden_value() -> None:
-    page = await opened("create-policy", domain="d", priority="no", config="\n" * 20 + "a=1")
-    assert page["form"]["config"] == "a=1"
-    assert "priority" not in [
+    page = await opened("create-job", domain="d", condition="no", wave="\n" * 20 + "a=1")
+    assert page["form"]["wave"] == "a=1"
+    assert "condition" not in [
         each.field.name for each in page["sheet"]["inputs"] if each.is_collapsed
     ]
 
@@ -74,14 +70,6 @@ async def test_link_cannot_set_a_hidden_value() -> None:
 async def test_oversized_number_is_preserved_in_the_form() -> None:
     page = await opened("add-node", domain="d", uses="9" * 30)
     assert "out of range" in json.dumps(page["sheet"]["errors"])
-
-
-@pytest.mark.parametrize("line", ["other=(secret)", "key = (secret)"])
-async def test_placeholder_never_overwrites_a_secret(line: str) -> None:
-    form = (await opened("edit-policy", name="domains/d/policies/p"))["form"]
-    page = await opened("edit-policy", **form | {"config": line})
-    assert "cannot be renamed" in page["sheet"]["alert"]
-    assert "--config" not in page["sheet"]["lines"][0]
 
 
 async def test_multiline_label_does_not_become_two_labels() -> None:

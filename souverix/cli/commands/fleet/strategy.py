@@ -44,17 +44,6 @@ def parse_wave(text: str) -> rollout_pb2.RolloutWave:
     )
 
 
-def format_wave(wave: rollout_pb2.RolloutWave) -> str:
-    """Formats a wave in the syntax of `parse_wave`."""
-    words = (
-        wave.name and f"{wave.name}:",
-        f"{wave.percent}%" if wave.percent else "",
-        wave.node_filter,
-    )
-    threshold = f"; min-succeeded={wave.min_succeeded}" if wave.min_succeeded else ""
-    return " ".join(filter(None, words)) + threshold
-
-
 strategy_options = combined(
     option(
         "--wave WAVE",

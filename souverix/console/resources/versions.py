@@ -1,4 +1,4 @@
-"""Suggestions for the form fields that set component versions."""
+"""The component versions that the policy editor suggests."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from souverix.v1 import artifact_pb2, controller_pb2, policy_pb2
 MAX_RESOURCES = 500
 
 
-async def list_known_versions(client: AsyncClient) -> list[str]:
-    """Returns the versions in the artifacts and policies that the user may see, as COMPONENT=VERSION."""
+async def list_known_versions(client: AsyncClient) -> dict[str, list[str]]:
+    """Returns the versions in the artifacts and policies that the user may see, by component."""
     site = await client.call(controller_pb2.GetSiteRequest())
     versions: set[tuple[str, str]] = set()
     # A list request without a domain is denied if the user has access to several separate subtrees.
@@ -31,4 +31,8 @@ async def list_known_versions(client: AsyncClient) -> list[str]:
         )
         for policy in policies.policies:
             versions.update(declared_versions(policy.spec).items())
-    return sorted(f"{component}={version}" for component, version in versions if version)
+    by_component: dict[str, list[str]] = {}
+    for component, version in sorted(versions):
+        if version:
+            by_component.setdefault(component, []).append(version)
+    return by_component

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.fleet.three_way_merge import Document, Path, merge_documents
+from souverix.three_way_merge import Document, Path, merge_documents
 
 KEYS = st.sampled_from("abc")
 VALUES = st.recursive(

@@ -1,0 +1,144 @@
+"""Reads and writes a policy in the format of `souverixctl apply` and `export`, and maps errors to lines.
+
+The text is untrusted. It is parsed only in memory, by a loader without tags that read files or the environment, and its
+aliases are measured before they are expanded.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from itertools import islice
+from typing import Any, NamedTuple
+
+import yaml
+
+from souverix.cli.commands.declarations import (
+    parse_declaration,
+    reject_plaintext_secret,
+    serialize_resource,
+)
+from souverix.cli.commands.fleet.policies import POLICIES
+from souverix.cli.documents import encrypt_mapping
+from souverix.cli.field_errors import field_errors
+from souverix.cli.output.json_yaml import read_documents_text, write_yaml
+from souverix.cli.output.yaml_dialect import Loader
+from souverix.client import BadInput
+from souverix.three_way_merge import Document
+from souverix.v1.policy_pb2 import Policy
+
+#: Limits for a document with its aliases expanded. The characters are those of all values and their paths.
+MAX_VALUES = 50_000
+MAX_CHARACTERS = 4_000_000
+
+#: Maximum number of problems that are reported at once.
+MAX_PROBLEMS = 10
+
+
+class Problem(NamedTuple):
+    """An error in a document."""
+
+    #: The line number, from 1. It is 0 if no single line is the cause.
+    line: int
+    message: str
+
+
+class InvalidDocument(Exception):
+    """The text does not declare a valid policy."""
+
+    def __init__(self, *problems: Problem) -> None:
+        super().__init__(problems[0].message)
+        self.problems = problems
+
+
+def export_policy(policy: Policy) -> Document:
+    """Returns the document that `souverixctl export` writes for a policy. Raises `ClientError` for an invalid name."""
+    return serialize_resource(POLICIES, policy)[1]
+
+
+def format_document(document: Document) -> str:
+    """Formats a document as the content of a file."""
+    return f"{write_yaml(document)}\n"
+
+
+class PolicySource:
+    """A parsed policy, with the line of each field. Raises `InvalidDocument`."""
+
+    def __init__(self, text: str) -> None:
+        self._lines: dict[str, int] = {}
+        self._value_count = self._character_count = 0
+        try:
+            with suppress(yaml.MarkedYAMLError):  # `_parse` reports it, unless the text is JSON.
+                for root in yaml.compose_all(text, Loader):
+                    self._index(root, "", root.start_mark.line + 1)
+            self.policy = self._parse(text)
+            #: The policy as `export` would write it.
+            self.document = export_policy(self.policy)
+        except InvalidDocument:
+            raise
+        except BadInput as error:
+            raise InvalidDocument(self._explain(error, text)) from error
+        except Exception as error:
+            # PyYAML and protobuf raise many exception types for input such as `!!bool maybe`. None of them may cost
+            # the user their text.
+            raise InvalidDocument(self._locate(f"cannot read the document: {error}")) from error
+
+    def find_line(self, path: str) -> int:
+        """Returns the line of a field, such as "policy.spec.tags[1]", or of its closest ancestor. Defaults to 0."""
+        path = _normalize(path)
+        while path and path not in self._lines:
+            path = path[: max(path.rfind("."), path.rfind("["), 0)]
+        return self._lines[path] if path else 0
+
+    def _index(self, node: yaml.Node, path: str, line: int) -> None:
+        self._value_count += 1
+        self._character_count += len(path) + len(node.value)
+        if self._value_count > MAX_VALUES or self._character_count > MAX_CHARACTERS:
+            raise InvalidDocument(Problem(line, "the document expands to too many values"))
+        self._lines.setdefault(path, line)
+        if isinstance(node, yaml.SequenceNode):
+            for index, item in enumerate(node.value):
+                self._index(item, f"{path}[{index}]", item.start_mark.line + 1)
+        elif isinstance(node, yaml.MappingNode):
+            for key, value in node.value:
+                key_line = key.start_mark.line + 1
+                if not isinstance(key, yaml.ScalarNode):
+                    raise InvalidDocument(Problem(key_line, "a key must be a string"))
+                self._character_count += len(key.value)
+                self._index(value, f"{path}.{_normalize(key.value)}".removeprefix("."), key_line)
+
+    def _parse(self, text: str) -> Policy:
+        documents = [each for each in read_documents_text(text, "the document") if each is not None]
+        if len(documents) != 1:
+            raise InvalidDocument(Problem(0, "the editor accepts exactly one document"))
+        document = encrypt_mapping(documents[0], "the document", reject_plaintext_secret)
+        if list(document) != ["policy"]:
+            line = self.find_line(next((key for key in document if key != "policy"), ""))
+            raise InvalidDocument(Problem(line, "the only top-level key must be policy"))
+        descriptor: Any = Policy.DESCRIPTOR
+        errors = islice(field_errors(document["policy"], descriptor, "policy"), MAX_PROBLEMS)
+        if problems := [self._locate(message) for message in errors]:
+            raise InvalidDocument(*problems)
+        policy: Policy = parse_declaration(document, "the document").apply_to(None)
+        return policy
+
+    def _explain(self, error: BadInput, text: str) -> Problem:
+        cause = error.__cause__
+        if not (isinstance(cause, yaml.MarkedYAMLError) and cause.problem_mark):
+            return self._locate("; ".join(filter(None, (error.message, error.next_step))))
+        # The scanner notices an unclosed quote or a missing colon only on a later line.
+        is_late = isinstance(cause, yaml.scanner.ScannerError)
+        mark = cause.context_mark if is_late and cause.context_mark else cause.problem_mark
+        line = min(mark.line, text.rstrip().count("\n")) + 1
+        return Problem(line, ", ".join(filter(None, (cause.context, cause.problem))))
+
+    def _locate(self, message: str) -> Problem:
+        """Assigns a message to the line of the first field path in it."""
+        path = re.search(r"\bpolicy\b[^\s;:]{0,1000}", message)
+        printable = message.encode(errors="backslashreplace").decode()
+        return Problem(self.find_line(path[0]) if path else 0, printable)
+
+
+def _normalize(path: str) -> str:
+    """Makes both spellings of a field equal, such as `soak_time` and `soakTime`."""
+    return path.replace("_", "").lower()

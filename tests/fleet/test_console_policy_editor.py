@@ -1,0 +1,83 @@
+"""The policy editor writes only its own policy, and never loses the user's edits or a concurrent edit."""
+
+from __future__ import annotations
+
+import html
+import re
+from pathlib import Path
+from typing import Any
+
+import httpx
+
+from tests.fleet.console import console_page
+from tests.fleet.fleet import Fleet
+
+EDIT, CREATE = "/do/edit-policy?name=global/sip", "/do/create-policy?domain=global"
+
+
+def get_form(page: httpx.Response) -> dict[str, str]:
+    fields = re.findall(r'name="(etag|before|previewed)" value="([^"]*)"', page.text)
+    fields += re.findall(r'name="(document)"[^>]*>([^<]*)', page.text)
+    return {name: html.unescape(value) for name, value in fields}
+
+
+def get_spec(fleet: Fleet) -> Any:
+    return fleet.root.ctl("get policy global/sip -o json").json["policy"]["spec"]
+
+
+def test_an_edit_of_the_exported_file_keeps_secrets_and_the_owner(
+    fleet: Fleet, tmp_path: Path
+) -> None:
+    (tmp_path / "secret").write_text("hunter2")
+    fleet.root.ctl(f"create policy global/sip --priority 1 --secret app:key={tmp_path}/secret")
+    fleet.root.ctl("label policy global/sip souverix/owner=voice")
+    fleet.root.ctl("export", tmp_path / "files")
+    text, before = (tmp_path / "files/global/policies/sip.yaml").read_text(), get_spec(fleet)
+    assert get_form(console_page(fleet, EDIT))["document"] == text
+    assert "No changes to save" in console_page(fleet, EDIT, {}).text
+
+    edit = {"document": text.replace("priority: 1", "priority: 2")}
+    assert "owned by voice" in console_page(fleet, EDIT, edit).text
+    unseen_edit = {"document": text.replace("priority: 1", "priority: 3")}
+    assert "No changes were made" in console_page(fleet, EDIT, edit, unseen_edit).text
+    assert get_form(console_page(fleet, EDIT, edit, {"token": "expired"})).items() >= edit.items()
+    assert get_spec(fleet) == before
+
+    console_page(fleet, EDIT, edit, {})
+    assert get_spec(fleet) == before | {"priority": 2}
+
+
+def test_a_rejected_document_is_kept_and_marked(fleet: Fleet) -> None:
+    fleet.root.ctl("create domain zone --parent global --kind edge-zone")
+    fleet.root.ctl("create policy global/sip --priority 1")
+    for url, name, spec, line in (
+        (EDIT, "global/other", "priority: 2", "2"),
+        (CREATE, "zone/other", "priority: 2", "2"),
+        (CREATE, "global/sip", "priority: 2", "2"),
+        (CREATE, "global/NAME", "priority: 2", "2"),
+        (EDIT, "global/sip", "labels: {souverix/owner: me}", "4"),
+        (EDIT, "global/sip", "strategy:\n\n      onFailure: panic # Why not?", "6"),
+    ):
+        text = f"policy:\n  name: {name}\n  spec:\n    {spec}"
+        page = console_page(fleet, url, {"document": text}, {})
+        assert re.findall(r">Line (\d+)<", page.text) == [line], text
+        assert get_form(page)["document"] == text
+    assert get_spec(fleet) == {"priority": 1}
+    assert "other" not in fleet.root.ctl("get policies").out
+
+
+def test_a_concurrent_edit_or_deletion_loses_nothing(fleet: Fleet) -> None:
+    fleet.root.ctl("create policy global/sip --priority 1 --config app:a=1")
+    text = get_form(console_page(fleet, EDIT))["document"].replace(": 1", ": 2")
+    confirmed = get_form(console_page(fleet, EDIT, {"document": text}))
+    fleet.root.ctl("set policy global/sip --priority 7 --config app:b=3")
+
+    assert "also changed policy.spec.priority" in console_page(fleet, EDIT, confirmed).text
+    assert get_spec(fleet)["priority"] == 7
+    console_page(fleet, EDIT, confirmed, {})
+    assert get_spec(fleet)["components"]["app"]["configuration"] == {"a": 2, "b": 3}
+
+    fleet.root.ctl("delete policy global/sip --yes")
+    page = console_page(fleet, f"{EDIT}&document=x", confirmed)
+    assert "was deleted while" in page.text
+    assert get_form(page)["document"] == text
