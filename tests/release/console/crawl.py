@@ -26,8 +26,8 @@ _ASKED = (
     "/find?q=RA",
     "/find?q=site",
     "/find?q=ssl",
-    f"/do/create-policy?domain={HARBOUR}&id=winter&config=heater=off",
-    f"/do/create-policy?domain={HARBOUR}&id=winter&version=app=2.0.0&max-unavailable=2",
+    f"/do/create-policy?domain={HARBOUR}&id=winter&version=app=2.0.0",
+    f"/do/create-policy?domain={HARBOUR}&id=winter&version=app=2.0.0&wave=10%25",
     f"/nodes/{NODE}/packages?name=ssl",
 )
 

@@ -85,6 +85,15 @@ class Figures:
             if state.name in field.split("+") or (field == "all" and "domains" not in state.name)
         )
 
+    def rollout_progress(self, name: str, row: str, field: str = "", wave: str = "") -> Any:
+        progress = self._ask("ExplainRollout", name=name).progress[int(row)]
+        if not field:
+            return progress.domain_count
+        counts = progress.waves[int(wave)].ListFields()
+        return sum(
+            count for state, count in counts if field == "all" or state.name in field.split("+")
+        )
+
     def package(self, domain: str, purl: str, field: str, version: str = "") -> Any:
         fields = {"purl": purl, "version_range": version, "include_unknown": True}
         found = self._ask("FindAffectedNodes", domain=domain, include_subtree=True, **fields).nodes

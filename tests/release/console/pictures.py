@@ -39,7 +39,7 @@ PICTURES = {
     "rollout": (HARBOUR_ADMIN, f"/domains/{HARBOUR}/jobs/recalibrate"),
     "form": (
         HARBOUR_ADMIN,
-        f"/do/create-policy?domain={HARBOUR}&id=winter&node-tag=outdoor&config=defrost=hourly",
+        f"/do/create-policy?domain={HARBOUR}&id=winter&node-tag=outdoor&version=app=1.5.0",
     ),
 }
 

@@ -48,9 +48,10 @@ pytestmark = pytest.mark.timeout(300)
 PAUSED = f"domains/{HARBOUR}/jobs/recalibrate"
 
 NAME = f"domains/{HARBOUR}/policies/trial"
-CREATE, EDIT = f"/do/create-policy?domain={HARBOUR}", f"/do/edit-policy?name={NAME}&back=/{NAME}"
+CREATE, CREATE_JOB = (f"/do/create-{kind}?domain={HARBOUR}" for kind in ("policy", "job"))
 #: No node has this tag.
-TRIAL = {"id": "trial", "node-tag": "nobody"}
+TRIAL = {"document": f"policy: {{name: {NAME}, spec: {{tags: [nobody]}}}}"}
+TRIAL_JOB = {"id": "trial", "action": "restart", "filter": "tags:nobody"}
 
 KIOSK = "kiosk-1"
 
@@ -76,6 +77,10 @@ def spec(stage: Stage) -> Any:
         reply = stage.client(HARBOUR_ADMIN).call(policy_pb2.GetPolicyRequest(name=NAME))
         return MessageToDict(reply.policy.spec)
     return None
+
+
+def node_spec(stage: Stage, node: str) -> Any:
+    return stage.run(f"get node {node}", HARBOUR)["node"]["spec"]
 
 
 def command_on(page: httpx.Response) -> list[str]:
@@ -114,9 +119,9 @@ def test_rollout_with_too_many_failures_offers_only_relevant_actions(stage: Stag
 
 
 def test_policy_form_shows_values_and_their_overrides(stage: Stage) -> None:
-    shown = stage.person(HARBOUR_ADMIN).ask(
-        "create-policy", domain=HARBOUR, id="unwritten", config="heater=eco\nlimit=1"
-    )
+    content = "{components: {app: {configuration: {heater: eco, limit: 1}}}}"
+    document = f"policy: {{name: {HARBOUR}/unwritten, spec: {content}}}"
+    shown = stage.person(HARBOUR_ADMIN).ask("create-policy", domain=HARBOUR, document=document)
     assert re.search(r'heater "[^"]+" "eco" buoy-1', shown)
     assert f"limit The node's own value takes precedence {NODE}" in shown
 
@@ -125,22 +130,13 @@ def test_policy_form_shows_values_and_their_overrides(stage: Stage) -> None:
 
 
 def test_displayed_command_is_equivalent_to_the_form(stage: Stage, hana: httpx.Client) -> None:
-    typed = {
-        "config": "app:log.level = it's $HOME\r\napp:ports=[1, 2]",
-        "priority": "-3",
-        "enforced": "yes",
-    }
-    preview = send(hana, hana.get(CREATE), TRIAL | typed | {"display-name": "--server=x"})
-    assert spec(stage) is None
+    typed = {"label": "note = it's $HOME\r\nrack=2", "display-name": "--server=x"}
+    form = f"/do/create-node?domain={HARBOUR}"
+    preview = send(hana, hana.get(form), typed | {"id": "by-command"})
     stage.ctl(HARBOUR_ADMIN)(*command_on(preview))
-    by_command = spec(stage)
-    assert by_command["components"]["app"]["configuration"] == {
-        "log": {"level": "it's $HOME"},
-        "ports": [1, 2],
-    }
-    assert "was deleted" in send(hana, hana.get(f"/do/delete-policy?name={NAME}")).text
-    assert "The policy was created" in send(hana, preview, {"reason": "by a form"}).text
-    assert spec(stage) == by_command
+    assert node_spec(stage, "by-command")["labels"] == {"note": "it's $HOME", "rack": "2"}
+    assert "The node was created" in do(hana, form, typed | {"id": "by-form"}).text
+    assert node_spec(stage, "by-form") == node_spec(stage, "by-command")
 
 
 def test_a_form_that_is_sent_twice_writes_once(stage: Stage, hana: httpx.Client) -> None:
@@ -155,67 +151,53 @@ def test_a_form_that_is_sent_twice_writes_once(stage: Stage, hana: httpx.Client)
 
 
 def test_edits_after_a_preview_require_a_new_preview(stage: Stage, hana: httpx.Client) -> None:
-    preview = send(hana, hana.get(CREATE), TRIAL)
-    assert "No changes were made" in send(hana, preview, {"version": "app=9"}).text
-    assert spec(stage) is None
+    preview = send(hana, hana.get(CREATE_JOB), TRIAL_JOB)
+    assert "No changes were made" in send(hana, preview, {"wave": "10%"}).text
+    assert "trial" not in str(stage.run("get jobs", HARBOUR))
 
 
 @pytest.mark.parametrize(
     ("field", "value"),
     [
-        ("id", "Not Valid"), ("id", "radio"), ("id", "--help"), ("id", ""), ("min-battery", "101"),
-        ("config", "no value"), ("config", "app:a={"), ("maintenance-window", "sometimes"),
+        ("id", "Not Valid"), ("id", "recalibrate"), ("id", "--help"), ("id", ""),
+        ("max-unavailable", "0"), ("wave", "101%"), ("soak-time", "sometimes"),
     ],
 )  # fmt: skip
 def test_invalid_value_is_preserved_and_shown_with_its_error(
     hana: httpx.Client, field: str, value: str
 ) -> None:
-    page = send(hana, hana.get(CREATE), TRIAL | {field: value})
+    page = send(hana, hana.get(CREATE_JOB), TRIAL_JOB | {field: value})
     assert re.findall(r'name="([\w-]+)"[^>]* aria-invalid', page.text) == [field], text_of(page)
-    assert fields_in(page).items() >= (TRIAL | {field: value}).items()
+    assert fields_in(page).items() >= (TRIAL_JOB | {field: value}).items()
     assert "previewed" not in fields_in(page)
 
 
-def test_edit_writes_only_changed_fields(stage: Stage, hana: httpx.Client, tmp_path: Path) -> None:
-    (tmp_path / "secret").write_text("hunter2")
-    values = """--config app:a.b=1 --config 'app:text="1"' --config 'app:hosts={"x.y": 1}' --version db=2"""
-    others = f"--secret app:key={tmp_path}/secret --priority 4 --min-battery 9 --enforced --node-tag nobody"
-    stage.run(f"create policy {HARBOUR}/trial {values} {others}", HARBOUR)
-    expected, form = spec(stage), hana.get(EDIT)
-    assert "No changes to save" in send(hana, form).text
-    config = fields_in(form)["config"]
-    assert config.splitlines() == [
-        "app:a.b=1",
-        'app:hosts={"x.y": 1}',
-        "app:key=(secret)",
-        'app:text="1"',
-    ]
-    cleared = dict.fromkeys(("priority", "min-battery", "enforced", "version"), "")
-    assert "was saved" in do(hana, EDIT, cleared | {"config": config.replace("a.b", "c")}).text
-    document = expected["components"]["app"]["configuration"]
-    document["c"] = document.pop("a")["b"]
-    del expected["components"]["db"]
-    for name in ("priority", "enforced", "constraints"):
-        del expected[name]
-    assert {name: value for name, value in spec(stage).items() if value} == expected
+def test_edit_writes_only_changed_fields(stage: Stage, hana: httpx.Client) -> None:
+    stage.run("create node edited --label a=1 --region west --tag nobody", HARBOUR)
+    expected, form = node_spec(stage, "edited"), "/do/edit-node?name=nodes/edited"
+    assert "No changes to save" in send(hana, hana.get(form)).text
+    assert "was saved" in do(hana, form, {"region": "", "label": "c=1"}).text
+    del expected["region"]
+    assert node_spec(stage, "edited") == expected | {"labels": {"c": "1"}}
 
 
 def test_concurrent_change_is_detected_and_preserved(stage: Stage, hana: httpx.Client) -> None:
-    do(hana, CREATE, TRIAL | {"config": "app:a=1\napp:b=1"})
-    preview = send(hana, hana.get(EDIT), {"config": "a=2\nb=1"})
-    deletion = hana.get(f"/do/delete-policy?name={NAME}")
-    stage.run(f"set policy {HARBOUR}/trial --config app:b=3 --priority 7", HARBOUR)
-    assert "has changed since you loaded this page" in send(hana, deletion).text
+    stage.run("create node shared --label a=1 --label b=1", HARBOUR)
+    preview = send(hana, hana.get("/do/edit-node?name=nodes/shared"), {"label": "a=2\nb=1"})
+    stage.run("label node shared b=3", HARBOUR)
     again = send(hana, preview)
-    assert (
-        "user:ada changed this policy while you were editing: Configuration, Priority" in again.text
-    )
-    assert spec(stage)["components"]["app"]["configuration"] == {"a": 1, "b": 3}
+    assert "changed this node while you were editing: Labels" in again.text
+    assert node_spec(stage, "shared")["labels"] == {"a": "1", "b": "3"}
     send(hana, again)
-    assert (spec(stage)["components"]["app"]["configuration"], spec(stage)["priority"]) == (
-        {"a": 2, "b": 3},
-        7,
-    )
+    assert node_spec(stage, "shared")["labels"] == {"a": "2", "b": "3"}
+
+
+def test_deletion_detects_a_concurrent_change(stage: Stage, hana: httpx.Client) -> None:
+    assert "The policy was created" in do(hana, CREATE, TRIAL).text
+    deletion = hana.get(f"/do/delete-policy?name={NAME}")
+    stage.run(f"set policy {HARBOUR}/trial --priority 7", HARBOUR)
+    assert "has changed since you loaded this page" in send(hana, deletion).text
+    assert "was deleted" in send(hana, hana.get(deletion.url)).text
 
 
 def test_access_is_granted_changed_and_revoked_at_a_disconnected_site(stage: Stage) -> None:
@@ -234,7 +216,7 @@ def test_access_is_granted_changed_and_revoked_at_a_disconnected_site(stage: Sta
 
 def test_rejected_preview_is_audited_only_for_a_missing_permission(stage: Stage) -> None:
     for person in (stage.person(HARBOUR_ADMIN), stage.person("stranger", HARBOUR)):
-        person.ask("create-policy", domain=HARBOUR, id="peek", **{"maintenance-window": "x"})
+        person.ask("create-policy", domain=HARBOUR, id="peek", version="app=1", wave="101%")
     entries = stage.run(f"get audit --resource domains/{HARBOUR}/policies/peek", HARBOUR)["entries"]
     assert all("user:stranger" in str(each) for each in entries)
     assert sum("CreatePolicy" in str(each) for each in entries) == 1

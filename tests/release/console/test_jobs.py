@@ -138,14 +138,17 @@ def test_policy_is_created_after_a_validation_error_and_a_preview(job: Job, zone
     name = f"lights-{zone.link}"
     job.open("Policies")
     job.click("Create policy")
-    job.field("Name").fill(name)
-    job.field("Configuration").fill("dimmed")
+    editor, invalid = (
+        job.field("Policy YAML"),
+        _policy(f"{HARBOUR}/{name}", "configuration: dimmed"),
+    )
+    editor.fill(invalid)
     job.click("Preview")
-    expect(job.field("Configuration")).to_have_value("dimmed")
-    expect(job.field("Configuration")).to_have_attribute("aria-invalid", "true")
-    job.field("Configuration").fill(f"{zone.link}=dimmed")
+    expect(editor).to_have_value(invalid)
+    expect(editor).to_have_attribute("aria-invalid", "true")
+    editor.fill(invalid.replace("dimmed", f"{{{zone.link}: dimmed}}"))
     job.click("Preview")
-    job.sees(f"{zone.stage.count(at=HARBOUR)} nodes", f"souverixctl create policy {HARBOUR}/{name}")
+    job.sees(f"{zone.stage.count(at=HARBOUR)} nodes")
     assert name not in str(zone.run("get policies"))
     job.click("Create policy")
     assert _configuration(zone, name) == {zone.link: "dimmed"}
@@ -157,13 +160,21 @@ def test_a_policy_is_read_and_edited_with_a_preview(job: Job, zone: Zone) -> Non
     job.click("outdoor")
     job.sees("heater", before)
     job.click("Edit policy")
-    job.field("Configuration").fill(f"heater={zone.link}")
+    editor = job.field("Policy YAML")
+    editor.fill(re.sub("heater: .*", f"heater: {zone.link}", editor.input_value()))
     job.click("Preview")
     change = re.compile(rf"heater\W+{before}\W+{zone.link}.*{CRANE}.*{GATEWAY}")
     expect(job.main.get_by_role("row", name=change)).to_be_visible()
     assert _configuration(zone, "outdoor") == {"heater": before}
     job.click("Save policy")
     assert _configuration(zone, "outdoor") == {"heater": zone.link}
+
+
+def _policy(name: str, app: str, *fields: str) -> str:
+    """Returns the YAML of a policy, given one field of the component `app` and other fields of the spec."""
+    return "\n    ".join(
+        [f"policy:\n  name: {name}\n  spec:", "components:", f"  app: {{{app}}}", *fields]
+    )
 
 
 def _configuration(zone: Zone, policy: str) -> Any:
@@ -176,12 +187,12 @@ def test_a_rollout_is_planned_and_started(job: Job, zone: Zone) -> None:
     zone.run(f"set node {node} --tag {name}")
     job.open("Rollouts")
     job.click("Create policy")
-    job.field("Name").fill(name)
-    job.field("Versions").fill("app=souverix-rempart-1.6.0")
-    job.field("Node tags").fill(name)
-    job.field("Waves").fill("10%")
+    fields = (f"tags: [{name}]", "strategy: {waves: [{percent: 10}]}")
+    job.field("Policy YAML").fill(
+        _policy(f"{HARBOUR}/{name}", "targetVersion: souverix-rempart-1.6.0", *fields)
+    )
     job.click("Preview")
-    job.sees("1 node to update", f"souverixctl create policy {HARBOUR}/{name}")
+    job.sees("1 node to update")
     assert name not in str(zone.run("get rollouts"))
     job.click("Create policy")
     wait_until(lambda: "rempart-1.6.0" in str(zone.run(f"get node {node}")), "the new version")
@@ -329,8 +340,8 @@ def bound_site(stage: Stage) -> Stage:
 @pytest.mark.parametrize(
     ("entry", "button", "field", "limit"),
     [
-        ("Policies", "Create policy", "Versions", "change policies"),
-        ("Rollouts", "Create policy", "Versions", "change policies"),
+        ("Policies", "Create policy", "Policy YAML", "change policies"),
+        ("Rollouts", "Create policy", "Policy YAML", "change policies"),
     ],
 )
 def test_action_beyond_the_sites_autonomy_is_rejected_with_a_reason(
@@ -343,8 +354,7 @@ def test_action_beyond_the_sites_autonomy_is_rejected_with_a_reason(
         )
         job.open(entry)
         job.click(button)
-        job.field("Name").fill("forbidden")
-        job.field(field).fill("souverix-rempart-1.6.0")
+        job.field(field).fill(_policy(f"{MINE}/forbidden", "targetVersion: souverix-rempart-1.6.0"))
         job.click("Preview")
         expect(job.main.get_by_role("alert")).to_contain_text(f"may not {limit}")
         expect(job.main.get_by_role("button", name=button)).to_have_count(0)
