@@ -95,6 +95,8 @@ class AttentionService(ServicePart):
             unknown_kinds=UNKNOWN_KINDS if is_historical else (),
             as_of_time=timestamp(min(now_ms, get_current_freshness(self._replica).known_ms)),
         )
+        if request.summarize_kinds and last_sort_key is None:
+            reply.kind_summaries.extend(reader.summarize_kinds(selected_items))
         if len(remaining_items) > len(reply.items):
             score, last_id = remaining_items[len(reply.items) - 1].sort_key
             reply.next_page_token = page.token(f"{now_ms} {score!r} {last_id}")

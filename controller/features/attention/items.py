@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import attrgetter
 from typing import Any, NamedTuple
@@ -31,6 +32,9 @@ from federation.events.aspects import ATTENTION_MARK
 from federation.events.codec import Write
 from federation.events.identifiers import Key
 from souverix.v1 import attention_pb2
+
+#: Maximum number of items that a kind's summary includes.
+MAX_TOP_ITEMS = 3
 
 
 class ScoredItem(NamedTuple):
@@ -155,6 +159,48 @@ class ItemReader:
         freshness = self._freshness()
         for scored_item in scored_items:
             yield _item_to_message(state_view or self._state_view, scored_item, freshness)
+
+    def summarize_kinds(
+        self, scored_items: Iterable[ScoredItem]
+    ) -> Iterator[attention_pb2.AttentionKindSummary]:
+        """Summarizes the result of `select` by kind. A kind ranks as its top item does, however many items it has."""
+        freshness = self._freshness()
+        items_by_kind = defaultdict(list)
+        for scored_item in scored_items:
+            items_by_kind[scored_item.item.kind].append(scored_item)
+        for kind, members in items_by_kind.items():
+            items = [member.item for member in members]
+            unreachable = freshness.unreachable_domains(sorted({item.domain for item in items}))
+            yield attention_pb2.AttentionKindSummary(
+                kind=kind.number,
+                title=format_summary_title(items),
+                severity=int(max(item.severity for item in items)),  # type: ignore[arg-type]
+                since=timestamp(min(item.since_ms for item in items)),
+                item_count=len(items),
+                top_items=self.to_messages(members[:MAX_TOP_ITEMS]),
+                unreachable_since_time=optional_timestamp(min(unreachable.values(), default=None)),
+            )
+
+
+def format_summary_title(items: Sequence[QueueItem]) -> str:
+    """Returns one title for items of the same kind, such as "8,000 nodes in 400 domains have drifted"."""
+    top_item = items[0]
+    if len(items) == 1:
+        return top_item.title
+    # Several domains can report the same node or controller. Other subjects are unique only within their domain.
+    counts = {
+        item.subject
+        if item.subject.startswith(("nodes/", "controllers/"))
+        else item.id: item.condition_count
+        for item in items
+    }
+    if len(counts) == 1 or not top_item.kind.group_title:
+        return f"{top_item.title} (and {len(items) - 1:,} similar)"
+    domain_count = len({item.domain for item in items})
+    return top_item.kind.group_title.format(
+        count=f"{sum(counts.values()):,}",
+        domain=top_item.domain if domain_count == 1 else f"{domain_count:,} domains",
+    )
 
 
 def is_status_known(item: QueueItem, freshness: Freshness) -> bool:

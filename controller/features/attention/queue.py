@@ -59,6 +59,8 @@ class QueueItem(Condition):
     title: str = ""
     #: The subjects of a group's oldest conditions. Empty if the item is not a group.
     examples: tuple[str, ...] = ()
+    #: The number of conditions that the title refers to. Unlike `nodes`, it excludes the nodes behind a relay.
+    condition_count: int = 1
 
     @property
     def is_group(self) -> bool:
@@ -604,4 +606,5 @@ def _build_group_item(
         id=item_id(cause),
         title=title,
         examples=tuple(subject for _, subject in oldest),
+        condition_count=count,
     )

@@ -12,6 +12,7 @@ import pytest
 from google.protobuf.duration_pb2 import Duration
 
 from controller.features.attention.checks.connectivity import NODE_DISCONNECTED
+from controller.features.attention.items import format_summary_title
 from controller.features.attention.queue import AttentionQueue, QueueItem
 from controller.fleet.attention.rules import Severity
 from controller.fleet.state_view import timestamp
@@ -142,6 +143,33 @@ async def test_long_list_omits_no_items(root: Controller, monkeypatch: pytest.Mo
     rest = await items(root, page_token=first.next_page_token)
     assert [each.id for each in (*first.items, *rest)] == [each.id for each in many]
     assert first.total_size == len(many)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "title"),
+    [
+        (range(8000), "8,000 nodes in 400 domains are disconnected"),
+        ([1, 1, 2], "2 nodes in 3 domains are disconnected"),
+        ([1, 1], "Top (and 1 similar)"),
+        ([1], "Top"),
+    ],
+)
+def test_summary_title_counts_each_node_once(nodes: list[int], title: str) -> None:
+    members = [
+        QueueItem(
+            NODE_DISCONNECTED,
+            f"z{index % 400}",
+            f"nodes/n{node}",
+            Severity.HIGH,
+            0,
+            "",
+            "",
+            id=str(index),
+            title="Top",
+        )
+        for index, node in enumerate(nodes)
+    ]
+    assert format_summary_title(members) == title
 
 
 async def test_nodes_with_the_same_cause_are_grouped_into_one_item(root: Controller) -> None:
