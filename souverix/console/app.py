@@ -32,9 +32,10 @@ from souverix.console.lists import export_csv
 from souverix.console.live import LivePages
 from souverix.console.navigation import (
     Navigation,
-    include_domain,
+    follow_page,
     load_menu_counts,
     load_navigation,
+    remember_selection,
 )
 from souverix.console.pages import (
     attention,
@@ -193,6 +194,8 @@ class Renderer:
             "format_action": commands.format_action,
             "audit": audit,
             "next_step_link": attention.next_step_link,
+            "kind_step_link": attention.kind_step_link,
+            "kind_items_url": attention.kind_items_url,
             "format_result": commands.format_result,
             "duration": format_whole_duration,
             "format_count": format_count,
@@ -377,14 +380,16 @@ class Console:
         page, navigation = await asyncio.gather(pending_page, self._load_navigation(request))
         if isinstance(page, Response):
             return page
-        navigation = await include_domain(self.client, navigation, page.view.domain)
+        navigation = await follow_page(self.client, request, navigation, page.view.domain)
         content = self._renderer.render(page.view)
         if page.live_url:
             self._cache_content(page.live_url, content)
             self._live.evict(page.live_url)
-        return self._renderer.render_page(
+        response = self._renderer.render_page(
             request, page.view, page.status, content, page.live_url, self, navigation
         )
+        remember_selection(request, response, navigation)
+        return response
 
     async def _load_navigation(self, request: Request) -> Navigation:
         try:

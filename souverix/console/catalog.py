@@ -15,6 +15,7 @@ ACTIONS = {
         "Hides the attention item unless the problem gets worse.",
         "set attention {name} --state acknowledged",
         preview=_ATTENTION_PREVIEW,
+        allows_multiple=True,
         needs_reason=True,
     ),
     "snooze": FormAction(
@@ -22,6 +23,7 @@ ACTIONS = {
         "Hides the attention item for 4 hours.",
         "set attention {name} --state snoozed --duration 4h",
         preview=_ATTENTION_PREVIEW,
+        allows_multiple=True,
         needs_reason=True,
     ),
     "reopen": FormAction(
@@ -29,6 +31,7 @@ ACTIONS = {
         "Returns the attention item to the open list for all users.",
         "set attention {name} --state open",
         preview=_ATTENTION_PREVIEW,
+        allows_multiple=True,
     ),
     **conflicts.ACTIONS,
     **enrollments.ACTIONS,

@@ -1,7 +1,7 @@
 """The domain picker, the breadcrumb and the menu counts.
 
-The menu always refers to the selected domain. The selection is stored in a cookie and changes only through the picker,
-so opening a node in another domain does not affect the menu.
+The menu always refers to the selected domain, which is the domain in the page's URL. A cookie carries the selection to
+pages without one, such as nodes and forms, so that opening a node from a region's list keeps the region's menu.
 """
 
 from __future__ import annotations
@@ -49,6 +49,16 @@ class Navigation:
         path = self.domains[domain].path if domain in self.domains else ()
         return list(dropwhile(lambda ancestor: ancestor not in self.roots, path))
 
+    @property
+    def parent(self) -> str:
+        """The ID of the selected domain's parent, or empty if the user may not see a parent."""
+        ancestors = self.breadcrumb(self.selected)[:-1]
+        return ancestors[-1] if ancestors else ""
+
+    def parent_url(self, entry: str) -> str:
+        """Returns the URL of a menu entry in the selected domain's parent."""
+        return _build_entry_url(self.parent, entry)
+
     def choices(self) -> dict[str, list[str]]:
         """Returns the domain IDs grouped by parent. Domains without a visible parent are under the empty key."""
         groups: dict[str, list[str]] = {}
@@ -58,7 +68,9 @@ class Navigation:
 
 
 async def load_navigation(client: AsyncClient, request: Request) -> Navigation:
-    """Loads the navigation for a page. The selected domain comes from a cookie, and defaults to the user's home domain.
+    """Loads the navigation for a page.
+
+    Selects the first visible domain among the URL's domain, the previous selection, and the user's home domain.
 
     Raises:
         ClientError: If the domains cannot be listed.
@@ -81,16 +93,43 @@ async def load_navigation(client: AsyncClient, request: Request) -> Navigation:
     navigation = Navigation(
         domains=domains, roots=site.visible_domains, is_complete=not (has_more or unlisted_roots)
     )
-    selected_domain = request.cookies.get(_cookie_name(request), "")
-    navigation = await include_domain(client, navigation, selected_domain)
-    if selected_domain not in navigation.domains:
-        selected_domain = site.home_domain
+    url_domain = (
+        site.home_domain if request.url.path == "/" else request.path_params.get("domain", "")
+    )
+    for candidate in (url_domain, request.cookies.get(_cookie_name(request), "")):
+        navigation = await _include_domain(client, navigation, candidate)
+        if candidate in navigation.domains:
+            return await _select(client, request, navigation, candidate)
+    return await _select(client, request, navigation, site.home_domain)
+
+
+async def follow_page(
+    client: AsyncClient, request: Request, navigation: Navigation, domain: str
+) -> Navigation:
+    """Loads the domain that a page belongs to, and selects it if it is outside the previous selection's subtree."""
+    navigation = await _include_domain(client, navigation, domain)
+    path = navigation.breadcrumb(domain)
+    if path and navigation.selected not in path and "domain" not in request.path_params:
+        return await _select(client, request, navigation, domain)
+    return navigation
+
+
+def remember_selection(request: Request, response: Response, navigation: Navigation) -> None:
+    """Stores the selected domain in a cookie, if the selection has changed."""
+    name = _cookie_name(request)
+    if navigation.domains and request.cookies.get(name) != navigation.selected:
+        response.set_cookie(name, navigation.selected, httponly=True, samesite="lax")
+
+
+async def _select(
+    client: AsyncClient, request: Request, navigation: Navigation, domain: str
+) -> Navigation:
     is_historical = bool(request.query_params.get("at"))
-    counts = {} if is_historical else await load_menu_counts(client, selected_domain)
-    return replace(navigation, selected=selected_domain, counts=counts)
+    counts = {} if is_historical else await load_menu_counts(client, domain)
+    return replace(navigation, selected=domain, counts=counts)
 
 
-async def include_domain(client: AsyncClient, navigation: Navigation, domain: str) -> Navigation:
+async def _include_domain(client: AsyncClient, navigation: Navigation, domain: str) -> Navigation:
     """Returns `navigation` with `domain` loaded, or unchanged if the user cannot read that domain."""
     if domain and not navigation.is_complete and domain not in navigation.domains:
         with suppress(ClientError):
@@ -163,15 +202,18 @@ async def _fetch_counts(client: AsyncClient, domain: str) -> dict[str, str]:
 
 
 async def select_domain(request: Request) -> Response:
-    """Stores the picker's selection, and redirects to the current menu entry in the selected domain."""
+    """Redirects from the picker to the current menu entry in the chosen domain."""
     query = request.query_params
-    domain, entry = quote(query.get("select", ""), safe=""), query.get("entry", "")
-    url = f"/domains/{domain}{entry if any(entry in group for group in MENU) else ''}"
+    url = _build_entry_url(query.get("select", ""), query.get("entry", ""))
     if as_of := query.get("at"):
         url += "?" + urlencode({"at": as_of})
-    response = RedirectResponse(url, 303)
-    response.set_cookie(_cookie_name(request), domain, httponly=True, samesite="lax")
-    return response
+    return RedirectResponse(url, 303)
+
+
+def _build_entry_url(domain: str, entry: str) -> str:
+    """Returns the URL of a domain's menu entry, or of its overview if the menu has no such entry."""
+    is_in_menu = any(entry in group for group in MENU)
+    return f"/domains/{quote(domain, safe='')}{entry if is_in_menu else ''}"
 
 
 def _cookie_name(request: Request) -> str:

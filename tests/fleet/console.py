@@ -41,7 +41,7 @@ def console_page(
             ) as browser:
                 await browser.get("/?key=key")
                 if selected_domain:
-                    await browser.get("/select-domain", params={"select": selected_domain})
+                    await browser.get(f"/domains/{selected_domain}/nodes")
                 page = await browser.get(path, follow_redirects=True)
                 for typed in submissions:
                     text = _UNCHECKED.sub("", page.text)

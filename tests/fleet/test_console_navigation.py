@@ -29,12 +29,17 @@ def linked_domains(page: httpx.Response, landmark: str) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("selected", "menu"), [("", "global"), ("west", "west"), ("deleted", "global")]
+    ("selected", "menu"),
+    [("", "global"), ("region", "region"), ("west", "east"), ("deleted", "global")],
 )
-def test_opening_a_node_keeps_the_selected_domain(tree: Fleet, selected: str, menu: str) -> None:
+def test_opening_a_node_keeps_a_selection_that_contains_it(
+    tree: Fleet, selected: str, menu: str
+) -> None:
     page = console_page(tree, "/nodes/east-1", selected_domain=selected)
 
-    assert linked_domains(page, "Menu") == [menu]
+    assert set(re.findall(r'href="/domains/(\w+)[^"]*" aria-describedby="count', page.text)) == {
+        menu
+    }
     assert f"<option selected>{menu}<" in page.text
     assert linked_domains(page, "Breadcrumb") == ["global", "region", "east"]
 
@@ -48,7 +53,7 @@ def test_domain_picker_preserves_the_current_menu_section(
     assert console_page(tree, f"/select-domain?select=west&entry={entry}").url.path == path
 
 
-@pytest.mark.parametrize(("selected", "menu"), [("west", "west"), ("deleted", "global")])
+@pytest.mark.parametrize(("selected", "menu"), [("west", "east"), ("deleted", "global")])
 def test_domains_beyond_the_picker_limit_are_loaded_on_demand(
     tree: Fleet, monkeypatch: pytest.MonkeyPatch, selected: str, menu: str
 ) -> None:
@@ -60,6 +65,20 @@ def test_domains_beyond_the_picker_limit_are_loaded_on_demand(
     assert f'<input id="domain-picker" name="select" value="{menu}"' in page.text
     assert linked_domains(page, "Breadcrumb") == ["global", "region", "east"]
     assert "unrelated" not in page.text
+
+
+@pytest.mark.parametrize("picker_limit", [2, 100])
+def test_the_menu_follows_a_link_to_a_zone_and_leads_back_up(
+    tree: Fleet, monkeypatch: pytest.MonkeyPatch, picker_limit: int
+) -> None:
+    monkeypatch.setattr("souverix.console.navigation.MAX_LISTED_DOMAINS", picker_limit)
+
+    page = console_page(tree, "/domains/west/attention", selected_domain="global")
+
+    assert linked_domains(page, "Menu") == ["region", "west"]
+    assert re.findall(r'id="count-nodes"><[^>]+>(\d+)', page.text) == ["1"]
+    assert 'href="/domains/region/attention">Up to region<' in page.text
+    assert linked_domains(console_page(tree, "/", selected_domain="west"), "Menu") == ["global"]
 
 
 def test_a_zone_user_sees_no_other_domain(tree: Fleet) -> None:
@@ -179,7 +198,7 @@ def test_menu_counts_are_unknown_for_a_disconnected_zone(fleet: Fleet) -> None:
     fleet.partition(zone)
     fleet.advance(seconds=400)
 
-    page = console_page(fleet, "/", selected_domain="zone")
+    page = console_page(fleet, "/domains/zone")
     assert re.findall(r'id="count-(\w+)">\?', page.text) == ["nodes", "enrollments", "conflicts"]
 
 

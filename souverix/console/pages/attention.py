@@ -5,8 +5,11 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import NamedTuple
 from urllib.parse import quote, urlencode
+
+from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.client import AsyncClient
 from souverix.console.display import (
@@ -128,6 +131,32 @@ _GROUP_STEPS = {
     "writes not moved": _AUDIT,
 }
 
+#: The pages on which all items of a kind can be handled together. Each covers a domain's subtree.
+_KIND_STEPS = _GROUP_STEPS | {
+    "node drift": NextStepLink("View nodes", "nodes?filter=drift.state+%3D+DRIFTING"),
+    "node autonomous": NextStepLink("View nodes", "nodes?filter=mode+%3D+AUTONOMOUS"),
+    "node disconnected": NextStepLink("View nodes", "nodes?filter=mode+%3D+DISCONNECTED"),
+    "node quarantined": NextStepLink("View nodes", "nodes?filter=phase+%3D+QUARANTINED"),
+    "enrollment pending": NEXT_STEPS["enrollment pending"],
+    "vulnerability": NEXT_STEPS["vulnerability"],
+}
+
+
+def kind_step_link(summary: attention_pb2.AttentionKindSummary, domain: str) -> NextStepLink | None:
+    """Returns the next step for all items of a kind in a domain's subtree, or None if they have no common step."""
+    step = _KIND_STEPS.get(enum_label(summary, "kind"))
+    return step._replace(url=f"/domains/{domain}/{step.url}") if step else None
+
+
+def kind_items_url(
+    summary: attention_pb2.AttentionKindSummary, domain: str, state: str = ""
+) -> str:
+    """Returns the URL that lists the items of a kind. `state` selects the tab."""
+    query = {"kind": enum_label(summary, "kind").lower().replace(" ", "-")}
+    if state:
+        query["state"] = state
+    return f"/domains/{domain}/attention?{urlencode(query)}"
+
 
 def format_cause(item: attention_pb2.AttentionItem) -> str:
     """Formats an item's cause for display, removing any prefix that repeats the title."""
@@ -231,27 +260,57 @@ COLUMNS: Columns = {
 }
 
 
+async def summarize_open_items(
+    client: AsyncClient, domain: str, as_of_time: Timestamp | None
+) -> attention_pb2.ListAttentionItemsResponse:
+    """Fetches one summary for each kind of open item in a domain's subtree."""
+    return await client.call(_build_request(domain, as_of_time))
+
+
+def _build_request(
+    domain: str, as_of_time: Timestamp | None
+) -> attention_pb2.ListAttentionItemsRequest:
+    return attention_pb2.ListAttentionItemsRequest(
+        domain=domain,
+        include_subtree=True,
+        as_of_time=as_of_time,
+        summarize_kinds=True,
+        page_size=1,
+    )
+
+
 async def list_items(
     client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
 ) -> PageView:
-    """Lists the open or dismissed attention items in a domain's subtree, most urgent first."""
+    """Lists the open or dismissed attention items in a domain's subtree, most urgent first.
+
+    The page has one row per kind, so that a widespread problem cannot bury a rare one. The `kind` parameter, such as
+    "node-drift", lists the items of that kind instead. A CSV export always has one row per item.
+    """
     domain, as_of_time = path["domain"], parse_time(query.get("at", ""))
-    state = query.get("state", "")
-    request = attention_pb2.ListAttentionItemsRequest(
-        domain=domain,
-        include_subtree=True,
-        states=DISMISSED_STATES if state else (),
-        as_of_time=as_of_time,
-    )
-    listing = await fetch_page(client, request, query, COLUMNS)
+    state, kind = query.get("state", ""), query.get("kind", "")
+    request = _build_request(domain, as_of_time)
+    if state:
+        request.states.extend(DISMISSED_STATES)
+    if kind:
+        kind_name = f"ATTENTION_KIND_{kind.upper().replace('-', '_')}"
+        request.MergeFrom(attention_pb2.ListAttentionItemsRequest(kinds=[kind_name]))
+        listing = await fetch_page(client, request, query, COLUMNS)
+        items = listing.rows
+    else:
+        listing = await fetch_page(client, request, {"state": state}, COLUMNS, size=1)
+        listing = replace(listing, next_page="")  # The summaries cover all pages.
+        items = [summary.top_items[0] for summary in listing.reply.kind_summaries]
     denials = await get_denial_reasons(
-        client, "AttentionService/MarkAttentionItem", domain, {item.domain for item in listing.rows}
+        client, "AttentionService/MarkAttentionItem", domain, {item.domain for item in items}
     )
     values = {
         "domain": domain,
         "listing": listing,
         "state": state,
+        "kind": kind,
         "denials": denials,
+        "markable_names": [item.name for item in items if item.domain not in denials],
         "format_cause": format_cause,
         "as_of_time": as_of_time,
     }

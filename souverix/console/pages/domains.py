@@ -6,20 +6,19 @@ import asyncio
 from collections.abc import Mapping
 from dataclasses import replace
 
-from google.protobuf.timestamp_pb2 import Timestamp
-
 from souverix.client import AsyncClient
 from souverix.console.display import MODES, format_number, parse_time
 from souverix.console.forms.action import get_denial_reason
 from souverix.console.pages import heat_map
+from souverix.console.pages.attention import summarize_open_items
 from souverix.console.pages.lag import WINDOWS, load_lag
 from souverix.console.pages.rollouts import fetch_rollouts
 from souverix.console.view import PageView
-from souverix.v1 import attention_pb2, controller_pb2, domain_pb2, node_pb2
+from souverix.v1 import controller_pb2, domain_pb2, node_pb2
 from souverix.v1.connectivity_pb2 import ConnectivityMode
 
 #: The number of entries that fit beside the heat map on a 900-pixel-high screen. Each panel links to the full list.
-MAX_ITEMS_SHOWN, MAX_ROLLOUTS_SHOWN = 5, 3
+MAX_ROLLOUTS_SHOWN = 3
 
 _OFFLINE_MODES = (
     ConnectivityMode.CONNECTIVITY_MODE_AUTONOMOUS,
@@ -49,7 +48,7 @@ async def show_domain(
     reply, subdomains, attention, rollouts, add_node_denial = await asyncio.gather(
         client.call(request),
         heat_map.list_domains(client, name, query),
-        _list_top_attention_items(client, name, as_of_time),
+        summarize_open_items(client, name, as_of_time),
         fetch_rollouts(client, name, MAX_ROLLOUTS_SHOWN)
         if as_of_time is None
         else asyncio.sleep(0),
@@ -120,19 +119,6 @@ def describe_anomalies(domain: domain_pb2.Domain) -> list[str]:
         )
         if count > usual_max
     ]
-
-
-async def _list_top_attention_items(
-    client: AsyncClient, name: str, as_of_time: Timestamp | None
-) -> attention_pb2.ListAttentionItemsResponse:
-    request = attention_pb2.ListAttentionItemsRequest(
-        domain=name,
-        include_subtree=True,
-        states=[attention_pb2.ATTENTION_STATE_OPEN],
-        page_size=MAX_ITEMS_SHOWN,
-        as_of_time=as_of_time,
-    )
-    return await client.call(request)
 
 
 async def show_children(client: AsyncClient, name: str, at: str, reason: str) -> PageView:

@@ -188,9 +188,12 @@ class Figures:
             self._rows(_LISTS.get(name, "List" + name.title().replace("-", "")), **parameters)
         )
 
-    def attention(self, domain: str, state: str = "") -> int:
+    def attention(self, domain: str, state: str = "", kind: str = "") -> int:
         states = ("ATTENTION_STATE_ACKNOWLEDGED", "ATTENTION_STATE_SNOOZED") if state else ()
-        return len(self._rows("ListAttentionItems", domain, states=states))
+        kinds = (
+            [f"ATTENTION_KIND_{kind.upper().replace('-', '_').replace(' ', '_')}"] if kind else []
+        )
+        return len(self._rows("ListAttentionItems", domain, states=states, kinds=kinds))
 
     def conflicts(self, domain: str, state: str = "") -> int:
         states = ["CONFLICT_STATE_RESOLVED" if state else "CONFLICT_STATE_OPEN"]

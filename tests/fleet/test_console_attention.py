@@ -1,0 +1,64 @@
+"""The console shows one row for each kind of attention item."""
+
+from __future__ import annotations
+
+import html
+import re
+from datetime import UTC, datetime
+
+import pytest
+
+from tests.fleet.console import console_page
+from tests.fleet.fleet import Controller, Fleet
+
+QUEUE = "/domains/global/attention"
+
+
+@pytest.fixture
+def zone(fleet: Fleet) -> Controller:
+    """A zone with two drifting nodes. The root has three more, which it combines into one item."""
+    fleet.root.configure({"attention.group_threshold": 2})
+    fleet.root.restart()
+    zone = fleet.add_controller("zone")
+    for number, controller in enumerate([zone] * 2 + [fleet.root] * 3):
+        fleet.add_node(f"n{number}", controller, settings={"software_version": "1.0.0"})
+        controller.ctl(f"set desired-state n{number} --version app=9.0.0")
+    fleet.advance(seconds=5)
+    return zone
+
+
+def test_one_row_counts_the_drifting_nodes_of_all_visible_domains(
+    fleet: Fleet, zone: Controller
+) -> None:
+    user = fleet.add_user("eva", "viewer", "zone")
+    earlier = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S}"
+    fleet.partition(zone)
+    fleet.advance(seconds=120)
+
+    for url in ("/", QUEUE):
+        page = console_page(fleet, url).text
+        assert "5 nodes in 2 domains have drifted" in page
+        assert "Includes last known data" in page
+        assert "The link to zone-control is down" in page
+    assert "5 nodes in 2 domains have drifted" in console_page(fleet, f"{QUEUE}?at={earlier}").text
+    assert console_page(fleet, f"{QUEUE}?export=page").text.count(",node drift,") == 3
+    page = console_page(fleet, "/domains/zone/attention?kind=node-drift", user=user).text
+    assert "2 nodes in zone have drifted" in page
+    assert "/do/acknowledge" not in page
+
+
+def test_the_items_of_a_kind_are_acknowledged_together(fleet: Fleet, zone: Controller) -> None:
+    page = console_page(fleet, f"{QUEUE}?kind=node-drift").text
+    (form,) = map(html.unescape, re.findall(r'href="([^"]+)">Acknowledge all shown', page))
+    assert console_page(fleet, form).text.count("will be acknowledged") == 3
+
+    console_page(fleet, form, {"reason": "upgrade tonight"})
+    fleet.advance(seconds=5)
+
+    assert not fleet.root.attention("NODE_DRIFT")
+    assert not zone.attention("NODE_DRIFT", domain="zone")
+    assert "?kind=node-drift&amp;state=marked" in console_page(fleet, f"{QUEUE}?state=marked").text
+
+
+def test_an_unknown_kind_is_rejected(fleet: Fleet) -> None:
+    assert console_page(fleet, f"{QUEUE}?kind=nothing").status_code == 400
