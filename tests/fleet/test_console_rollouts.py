@@ -205,4 +205,26 @@ def test_the_page_shows_where_a_rollout_is_waiting(fleet: Fleet) -> None:
     assert "Not safe to advance yet" in text
     assert "Waiting in global (wave: lab)" in text
     # The island has completed only the previous revision.
-    assert re.search("zone disconnected Last known.* global updating .* island air-gapped", text)
+    assert re.search(
+        "zone ◆ autonomous unreachable Last known.* global updating .* island ◆ autonomous air-gapped",
+        text,
+    )
+    share = console_page(fleet, "/domains/zone/rollouts/global.sip").text
+    assert "No failures known in zone, but the data is not current" in share
+    assert "<dt>Waiting in" not in share
+    assert "sign mode-autonomous" not in console_page(fleet, PAGE, at=zone).text
+
+
+def test_a_zone_user_sees_the_outcome_of_only_that_zone(fleet: Fleet) -> None:
+    fleet.add_node("z1", fleet.add_controller("zone"))
+    fleet.add_node("elsewhere")
+    user = fleet.add_user("zoe", "viewer", "zone")
+    fleet.root.ctl(
+        "create policy global/sip --config app:port=1 --soak-time 1m --wave 'id != elsewhere'"
+    )
+
+    for headline in ("No failures in zone so far", "Finished in zone without failures"):
+        fleet.advance(seconds=50)
+        page = console_page(fleet, "/domains/zone/rollouts/global.sip", user=user).text
+        assert headline in page
+        assert "elsewhere" not in page

@@ -1,6 +1,6 @@
 """Summarizes a rollout's waves by domain, in a bounded number of rows.
 
-Every status keeps rows of its own, so a common exception cannot hide a rare one. For example, 300 disconnected zones
+Every status keeps rows of its own, so a common exception cannot hide a rare one. For example, 300 unreachable zones
 become three named rows and one row for the other 297, and the only zone that is still updating is named too.
 """
 
@@ -14,7 +14,7 @@ from souverix.v1.rollout_pb2 import RolloutProgress
 
 #: The values of `RolloutProgress.status`, exceptions first.
 STATUSES: Final = (
-    "failed", "disconnected", "held", "updating", "queued", "air-gapped", "pending", "done",
+    "failed", "unreachable", "held", "updating", "queued", "air-gapped", "pending", "done",
 )  # fmt: skip
 
 #: Up to this many domains are all named.
@@ -40,7 +40,7 @@ def classify_progress(row: RolloutProgress, open_wave_count: int, *, is_unreacha
     conditions = (
         ("failed", count_nodes(row.waves, *FAILED)),
         ("done", not count_nodes(row.waves, *IN_PROGRESS, *_HELD, "ready")),
-        ("disconnected", is_unreachable),
+        ("unreachable", is_unreachable),
         ("air-gapped", row.separate and row.last_known),
         ("updating", count_nodes(row.waves, *IN_PROGRESS)),
         ("queued", count_nodes(open_waves, "ready")),
@@ -66,6 +66,7 @@ def group_progress(rows: Sequence[RolloutProgress]) -> Iterator[RolloutProgress]
 def _sum_rows(rows: Sequence[RolloutProgress]) -> RolloutProgress:
     times = [row.as_of_time for row in rows if row.last_known]
     oldest = min(times, key=lambda time: time.seconds, default=None)
+    modes = {row.controller_mode for row in rows}
     return RolloutProgress(
         domain_count=len(rows),
         status=rows[0].status,
@@ -73,4 +74,5 @@ def _sum_rows(rows: Sequence[RolloutProgress]) -> RolloutProgress:
         separate=any(row.separate for row in rows),
         last_known=bool(times),
         as_of_time=oldest if oldest and oldest.seconds else None,
+        controller_mode=modes.pop() if len(modes) == 1 else None,
     )

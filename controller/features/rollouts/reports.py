@@ -61,6 +61,7 @@ from controller.fleet.desired.change_rules import check_levels
 from controller.fleet.revisions.sites import list_connected_subtree
 from controller.fleet.rollouts.strategy import disruption_budget
 from controller.fleet.supply.installed import InstalledComponent
+from controller.fleet.twin.connectivity import controller_mode
 from controller.fleet.twin.domain import is_known_domain
 from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.column_types import NEVER
@@ -199,6 +200,9 @@ def _iter_progress(
             last_known=name in last_known,
             as_of_time=freshness.as_of(name) if name in last_known else None,
         )
+        # A site that loses its parent is the autonomous side, so upstream domains get no mode.
+        if row.last_known and report.state.authority.is_within(name, freshness.own_domain):
+            row.controller_mode = controller_mode(name, freshness)
         are_all_open = top.is_stable or top.is_aborted or report.rollout.local_stops
         open_count = wave_count if are_all_open else max(1, status.released_waves)
         row.status = classify_progress(row, open_count, is_unreachable=report.is_unreachable)

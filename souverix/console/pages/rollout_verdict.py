@@ -7,7 +7,12 @@ from typing import NamedTuple
 
 from souverix.client.rollouts import count_updated_nodes, count_wave_nodes, is_job
 from souverix.console.display import enum_label
-from souverix.v1.rollout_pb2 import ExplainRolloutResponse, Rollout, RolloutProgress
+from souverix.v1.rollout_pb2 import (
+    ExplainRolloutResponse,
+    Rollout,
+    RolloutProgress,
+    RolloutWaveCounts,
+)
 
 _ADVICE = {
     "safe": ("Safe to advance", "good"),
@@ -15,16 +20,12 @@ _ADVICE = {
     "unsafe": ("Not safe to advance", "bad"),
 }
 _UNKNOWN = ("Unknown whether it is safe to advance", "")
-_FINAL_STATES = {
-    "completed": ("The rollout is complete", "good"),
-    "expired": ("The job reached its deadline", "warn"),
-}
 
 #: The domain statuses that a rollout waits for, by rollout state. The first group that has domains applies. For
 #: example, a disconnected domain does not delay a wave in which other domains are still updating.
 _AWAITED_STATUSES: dict[str, list[tuple[str, ...]]] = {
-    "running": [("updating", "queued"), ("held",), ("disconnected", "air-gapped", "failed")],
-    "tail": [("updating", "queued", "held", "disconnected", "air-gapped", "failed")],
+    "running": [("updating", "queued"), ("held",), ("unreachable", "air-gapped", "failed")],
+    "tail": [("updating", "queued", "held", "unreachable", "air-gapped", "failed")],
     "paused": [("failed",)],
 }
 
@@ -49,7 +50,7 @@ class Wait(NamedTuple):
 
 def build_verdict(rollout: Rollout, report: ExplainRolloutResponse) -> Verdict:
     """Words the controller's advice. A rollout without advice, such as a domain's share, is never called safe."""
-    state = enum_label(rollout, "state")
+    state, advice = enum_label(rollout, "state"), enum_label(report, "advice")
     own_reasons = [rollout.reason] if rollout.reason else []
     reasons = list(report.reasons) or own_reasons
     if state == "aborted":
@@ -57,13 +58,17 @@ def build_verdict(rollout: Rollout, report: ExplainRolloutResponse) -> Verdict:
             own_reasons.append("the policy is degraded until you edit, undo or retry it")
         subject = "job" if is_job(rollout) else "revision"
         return Verdict(f"The {subject} was aborted", "bad", own_reasons)
-    if state in _FINAL_STATES:
-        return Verdict(*_FINAL_STATES[state], reasons)
+    if state == "expired":
+        return Verdict("The job reached its deadline", "warn", reasons)
+    if state == "completed":
+        is_confirmed = advice in ("", "safe") and all(
+            row.status == "done" and not row.last_known for row in report.progress
+        )
+        return Verdict("The rollout is complete", "good" if is_confirmed else "", reasons)
     if rollout.awaits_approval and state == "waiting":
         return Verdict("Cannot advance without approval", "warn", reasons)
     if not rollout.HasField("strategy"):
         return Verdict("This policy has no waves to advance", "", reasons)
-    advice = enum_label(report, "advice")
     if state == "paused":
         cause = rollout.reason or f"the rollout was paused in {rollout.domain}"
         # The first reason repeats the pause, unless it reports failures that came later.
@@ -73,28 +78,60 @@ def build_verdict(rollout: Rollout, report: ExplainRolloutResponse) -> Verdict:
             return Verdict("Cannot advance until it is resumed", "warn", reasons)
     if rollout.share_domain:
         reasons.append(f"Safety is assessed only for the full rollout in {rollout.domain}")
+        return Verdict(*_summarize_share(rollout.share_domain, report.progress), reasons)
     return Verdict(*_ADVICE.get(advice, _UNKNOWN), reasons)
+
+
+def _summarize_share(domain: str, rows: Sequence[RolloutProgress]) -> tuple[str, str]:
+    """Returns the headline and tone for an inherited rollout, based only on the nodes of a domain's subtree."""
+    statuses = {row.status for row in rows}
+    if "failed" in statuses:
+        return f"Nodes have failed in {domain}", "bad"
+    if any(row.last_known for row in rows):
+        return f"No failures known in {domain}, but the data is not current", ""
+    if not rows:
+        return f"No selected nodes are known in {domain}", ""
+    if statuses == {"done"}:
+        return f"Finished in {domain} without failures", "good"
+    if statuses <= {"done", "pending"}:
+        return f"Waiting for a later wave in {domain}", ""
+    return f"No failures in {domain} so far", ""
 
 
 def find_wait(rollout: Rollout, report: ExplainRolloutResponse) -> Wait | None:
     """Returns where a rollout is waiting, or None if it is not waiting for any of the report's domains."""
     state = enum_label(rollout, "state")
+    candidates = [row for row in report.progress if not _is_idle_in_open_waves(rollout, row)]
     for statuses in _AWAITED_STATUSES.get(state, ()):
-        if rows := [row for row in report.progress if row.status in statuses]:
+        if rows := [row for row in candidates if row.status in statuses]:
             waves = [row.example.wave for row in rows if row.example.wave]
             has_waves = bool(rollout.strategy.waves) and state != "tail"
             return Wait(rows, min(waves, default=0) if has_waves else 0)
     return None
 
 
-def describe_waves(rollout: Rollout) -> list[str]:
+def _is_idle_in_open_waves(rollout: Rollout, row: RolloutProgress) -> bool:
+    """Returns whether a domain is unreachable, but has nothing to update until a later wave opens."""
+    is_staging = enum_label(rollout, "state") == "running"
+    open_waves = row.waves[: max(1, rollout.released_waves)]
+    return is_staging and row.status == "unreachable" and _are_updated(open_waves)
+
+
+def _are_updated(cells: Sequence[RolloutWaveCounts]) -> bool:
+    return all(count_updated_nodes(cell) == count_wave_nodes(cell) for cell in cells)
+
+
+def describe_waves(rollout: Rollout, report: ExplainRolloutResponse) -> list[str]:
     """Returns a label for the state of each wave, including the last wave of remaining nodes."""
     labels = [""] * (len(rollout.strategy.waves) + 1)
     is_staging = enum_label(rollout, "state") in ("running", "paused")
-    for index, wave in enumerate(rollout.waves[: len(labels)]):
-        if not (node_count := count_wave_nodes(wave)):
+    # The rollout's own counts omit air-gapped sites, and domains that have not reported on the revision.
+    rows = [rollout.waves, *(row.waves for row in report.progress)]
+    for index in range(len(labels)):
+        cells = [waves[index] for waves in rows if index < len(waves)]
+        if not any(map(count_wave_nodes, cells)):
             continue
-        if count_updated_nodes(wave) == node_count:
+        if _are_updated(cells):
             labels[index] = "done"
         elif is_staging:
             labels[index] = "open" if index < max(1, rollout.released_waves) else "not open yet"

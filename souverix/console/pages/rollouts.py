@@ -128,7 +128,7 @@ async def show_rollout(
         "report": nodes.reply,
         "verdict": build_verdict(rollout, nodes.reply),
         "wait": find_wait(rollout, nodes.reply),
-        "wave_states": describe_waves(rollout),
+        "wave_states": describe_waves(rollout, nodes.reply),
         "sites": sorted(nodes.reply.sites, key=_rank_site),
         "nodes": nodes,
         "content": json.dumps(spec, indent=2, ensure_ascii=False, sort_keys=True),

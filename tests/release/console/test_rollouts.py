@@ -28,7 +28,7 @@ def test_waves_are_shown_by_domain(browser: Browser, stage: Stage) -> None:
         page.add_init_script(AXE_SCRIPT)
         page.goto(url)
         check_accessibility(page)
-        expect(page.locator(".waves tbody th").first).to_contain_text(f"{MINE} disconnected")
+        expect(page.locator(".waves tbody th").first).to_contain_text(f"{MINE} ◆ autonomous")
         expect(page.locator(".waves [aria-current]")).to_have_text("first waiting here")
         page.locator(".waves").get_by_role("link", name=HARBOUR).click()
         expect(page.locator(".verdict")).to_contain_text(f"Waiting in {HARBOUR}")

@@ -8,7 +8,7 @@ from souverix.v1.rollout_pb2 import RolloutProgress
 
 
 def test_common_statuses_do_not_hide_rare_ones_among_1000_zones() -> None:
-    statuses = ["done"] * 698 + ["disconnected"] * 300 + ["updating", "failed"]
+    statuses = ["done"] * 698 + ["unreachable"] * 300 + ["updating", "failed"]
     zones = [
         RolloutProgress(domain=f"z{index}", domain_count=1, status=status, waves=[Counts(ready=2)])
         for index, status in enumerate(statuses)
