@@ -74,6 +74,11 @@ def read_elements(fleet: Fleet, path: str, pattern: str) -> list[str]:
     return [" ".join(re.sub(r"<[^>]*>", " ", part).split()) for part in parts]
 
 
+def read_summary(fleet: Fleet) -> str:
+    [summary] = read_elements(fleet, "/nodes/n1", r'<section id="summary".*?</section>')
+    return summary
+
+
 def read_timeline(fleet: Fleet, query: str = "") -> list[str]:
     return read_elements(fleet, f"/nodes/n1?{query}", r'<span class="kind">.*?</li>')
 
@@ -85,8 +90,49 @@ def test_rollback_is_listed_once_and_explained_in_the_summary(fleet: Fleet) -> N
     assert "component updated" not in console_page(fleet, "/nodes/n1").text
     assert read_timeline(fleet, "kind=rollback") == [rollback]
     assert read_timeline(fleet, "kind=update") == [rollback, "update till from 1.0 to 2.0 started"]
-    [summary] = read_elements(fleet, "/nodes/n1", r'<section id="summary".*?</section>')
+    summary = read_summary(fleet)
     assert f"The update of till from 1.0 to 2.0 was rolled back . Reason: {REASON}" in summary
+
+
+def test_a_degraded_or_quarantined_node_is_not_summarized_as_ok(fleet: Fleet) -> None:
+    add_node_with_failed_update(fleet)
+    assert read_summary(fleet).startswith("Health degraded Node reports ok")
+
+    fleet.root.ctl("set lifecycle n1 quarantine --reason suspicious --exit-condition inspected")
+    assert read_summary(fleet).startswith("Health quarantined")
+
+
+def test_summary_shows_the_last_known_good_versions(fleet: Fleet) -> None:
+    with patch.object(Components, "run") as run:
+        fleet.add_node("n1")
+    _, on_change, _ = run.call_args.args
+    till = node_pb2.ComponentState(name="till", version="1.0")
+    with patch.object(Components, "describe", lambda _, report: report.components.append(till)):
+        on_change()
+        fleet.advance(seconds=20)
+        assert "Last known good" not in read_summary(fleet)
+
+        till.version = "2.0"
+        till.updates.add(version="2.0", state=node_pb2.UPDATE_STATE_STUCK)
+        on_change()
+        fleet.advance(seconds=20)
+        assert re.search(r"till 2.0 Last known good till 1.0, [^,]+m ago", read_summary(fleet))
+
+
+def test_an_air_gapped_node_shows_only_last_known_states(fleet: Fleet) -> None:
+    island = fleet.add_air_gapped_controller("island")
+    fleet.root.send_bundle(island)
+    fleet.add_node("n1", island)
+    island.send_bundle(fleet.root)
+    user = fleet.add_user("ida", "viewer", "island")
+    fleet.advance(seconds=130)
+    earlier = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(time.time() - 1))
+
+    assert read_summary(fleet).startswith("Health was ok 2m ago")
+    for query in ("", f"?at={earlier}"):
+        page = console_page(fleet, f"/nodes/n1{query}", user=user).text
+        assert "This node is at an air-gapped site" in page
+        assert not re.search(r'class="(badge|mark) good"', page)
 
 
 def test_timeline_merges_sources_by_time_and_can_be_viewed_in_the_past(fleet: Fleet) -> None:
