@@ -15,6 +15,7 @@ from collections.abc import (
     Sequence,
 )
 from dataclasses import dataclass, field, replace
+from functools import cache
 from typing import Any
 
 from controller.auth.caller import Caller
@@ -522,7 +523,8 @@ class DomainMethods(ServicePart):
             lags,
             baselines,
             changes,
-            self._measure_replay,
+            # One controller can serve many domains, and a measurement visits all its streams.
+            cache(self._measure_replay) if self._measure_replay else None,
         )
 
     async def _count_changes(
