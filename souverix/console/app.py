@@ -25,7 +25,7 @@ from souverix.client.rollouts import count_wave_nodes
 from souverix.client.software import declared_versions, format_versions, reported_versions
 from souverix.console import connectivity, display, frame
 from souverix.console.bundles.transfers import TransferStore
-from souverix.console.catalog import ACTIONS
+from souverix.console.catalog import ACTIONS, EDITOR_TITLES
 from souverix.console.form_handler import FormHandler, parse_form
 from souverix.console.forms.action import simplify_denial
 from souverix.console.lists import export_csv
@@ -141,6 +141,10 @@ MAX_CONCURRENT_LOADS = 8
 #: Size limits for action forms, which require authentication. A field can contain a whole configuration.
 MAX_ACTION_FIELDS = 64
 MAX_ACTION_FIELD_BYTES = 256 * 1024
+
+#: The policy editor has fewer but larger fields. They hold its largest document, which URL encoding can triple in size.
+MAX_EDITOR_FIELDS = 16
+MAX_EDITOR_FIELD_BYTES = 1024**2
 
 _PACKAGE_DIR = Path(__file__).parent
 
@@ -432,8 +436,11 @@ class Console:
     async def _run_action(self, request: Request) -> _Page | Response:
         parameters: ImmutableMultiDict[str, Any] = request.query_params
         if request.method == "POST":
+            is_editor = request.path_params["action"] in EDITOR_TITLES
             parameters = await request.form(
-                max_files=0, max_fields=MAX_ACTION_FIELDS, max_part_size=MAX_ACTION_FIELD_BYTES
+                max_files=0,
+                max_fields=MAX_EDITOR_FIELDS if is_editor else MAX_ACTION_FIELDS,
+                max_part_size=MAX_EDITOR_FIELD_BYTES if is_editor else MAX_ACTION_FIELD_BYTES,
             )
         form = parse_form(parameters.multi_items())
         is_submitted = request.method == "POST" and self.has_valid_token(form)

@@ -45,3 +45,6 @@ ACTIONS = {
     **rollout_actions.ACTIONS,
     **authority.ACTIONS,
 }
+
+#: The titles of the actions that the policy editor handles, by action name.
+EDITOR_TITLES = {"create-policy": "Create policy", "edit-policy": "Edit policy"}

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from starlette.requests import Request
 
 from souverix.client import AsyncClient
-from souverix.console.catalog import ACTIONS
+from souverix.console.catalog import ACTIONS, EDITOR_TITLES
 from souverix.console.forms.action import Form, FormResponse
 
 #: Number of responses cached to handle double clicks and reloads. The controller deduplicates older submissions by
@@ -54,7 +54,7 @@ class FormHandler:
         # Imported lazily, so that the overview page does not have to wait for the CLI commands to load.
         from souverix.console.forms.submission import FormSubmission
         from souverix.console.resources.actions import build_resource_action
-        from souverix.console.resources.policy_editor import EDITOR_TITLES, PolicyEditor
+        from souverix.console.resources.policy_editor import PolicyEditor
 
         action = ACTIONS.get(name) or build_resource_action(name)
         if action is None and name not in EDITOR_TITLES:

@@ -37,7 +37,8 @@ def test_both_sides_show_a_partitioned_zone_as_autonomous(fleet: Fleet) -> None:
         assert "Expected return unknown" in page
         assert "may set versions" in page
     assert 'class="alert"' not in console_page(fleet, "/domains/zone").text
-    assert "? unknown unreachable for" in text_of(console_page(fleet, "/domains/global", at=zone))
+    for path in ("/domains/global", "/domains/global/policies"):
+        assert "? unknown unreachable for" in text_of(console_page(fleet, path, at=zone))
     nodes = console_page(fleet, "/domains/zone/nodes?filter=last_known_mode=LIVE")
     assert "n1 was ● live 2m ago" in text_of(nodes)
     assert "sign mode-live" not in nodes.text

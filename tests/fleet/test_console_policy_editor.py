@@ -81,3 +81,27 @@ def test_a_concurrent_edit_or_deletion_loses_nothing(fleet: Fleet) -> None:
     page = console_page(fleet, f"{EDIT}&document=x", confirmed)
     assert "was deleted while" in page.text
     assert get_form(page)["document"] == text
+
+
+def test_a_large_policy_is_saved_or_else_kept(fleet: Fleet) -> None:
+    fleet.root.ctl("create policy global/sip --config app:a=VALUE")
+    text = get_form(console_page(fleet, EDIT))["document"]
+
+    for size in (70_000, 300_000):  # Too large for the controller, and for the editor.
+        edit = {"document": text.replace("VALUE", "x" * size)}
+        page = console_page(fleet, EDIT, edit)
+        assert 'role="alert"' in page.text
+        assert get_form(page).items() >= edit.items()
+
+    comment = "#" * 100_000  # URL encoding triples its size.
+    console_page(fleet, EDIT, {"document": text.replace("VALUE", "new") + comment}, {})
+    assert get_spec(fleet)["components"]["app"]["configuration"] == {"a": "new"}
+
+
+def test_markup_in_a_document_is_escaped(fleet: Fleet) -> None:
+    markup = "</textarea><img>"
+    for spec in (f"{markup}: 1", f"components: {{app: {{configuration: {{a: {markup}}}}}}}"):
+        text = f"policy: {{name: global/sip, spec: {{{spec}}}}}"
+        page = console_page(fleet, CREATE, {"document": text, "reason": f'">{markup}'})
+        assert "<img>" not in page.text
+        assert get_form(page)["document"] == text

@@ -10,12 +10,12 @@ from souverix.cli import verbs
 from souverix.cli.kinds import all_resources
 from souverix.cli.resources import Resource
 from souverix.client import AsyncClient
+from souverix.console.catalog import EDITOR_TITLES
 from souverix.console.forms.action import Field, FormAction, FormOutcome, Panel, pin_etags
 from souverix.console.forms.command_line import is_safe, safe_options
 from souverix.console.pages import policy_preview
 from souverix.console.resources.editing import ResourceEditor
 from souverix.console.resources.fields import adapt_help_text, build_fields
-from souverix.console.resources.policy_editor import EDITOR_TITLES
 from souverix.v1 import access_pb2
 
 _NAME = Field(

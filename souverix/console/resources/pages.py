@@ -22,15 +22,14 @@ from souverix.cli.resources import Resource
 from souverix.cli.results import cell
 from souverix.client import ApiError, AsyncClient, StatusCode
 from souverix.console import display, frame
-from souverix.console.catalog import ACTIONS
+from souverix.console.catalog import ACTIONS, EDITOR_TITLES
 from souverix.console.forms.action import get_denial_reason, get_denial_reasons
 from souverix.console.lists import Listing, fetch_page, paginate
 from souverix.console.resources.actions import build_resource_action
 from souverix.console.resources.editing import flatten_config
-from souverix.console.resources.policy_editor import EDITOR_TITLES
 from souverix.console.view import PageView
 from souverix.formatting import normalize_numbers
-from souverix.v1 import domain_pb2
+from souverix.v1 import controller_pb2, domain_pb2
 
 #: The API sorts by name. Lists up to this length are fetched in full, so that the console can sort them by relevance.
 MAX_SORTED = 2000
@@ -134,6 +133,7 @@ async def _show_list(
                 client, kind_name, ["edit", "delete"], domain, listed_domains
             ),
             "resource_domain": _resource_domain,
+            "site": await client.call(controller_pb2.GetSiteRequest()),
             "unreachable_domains": await _list_unreachable_domains(client, domain, subtree=True),
             "ancestors": ancestor_denials,
             "inherited": [
@@ -195,6 +195,7 @@ async def _show_details(client: AsyncClient, kind_name: str, domain: str, name: 
         "declared": _get_field_rows(resource.spec) if hasattr(resource, "spec") else [],
         "state": _get_field_rows(resource, *_HIDDEN_FIELDS),
         "buttons": await _load_buttons(client, kind_name, ["edit", "delete"], domain, {domain}),
+        "site": await client.call(controller_pb2.GetSiteRequest()),
         "unreachable_domains": await _list_unreachable_domains(client, domain, subtree=False),
     }
     title = display.short_name(name) if kind.names.endswith("*") else _kind_title(kind_name)

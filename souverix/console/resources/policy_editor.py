@@ -11,7 +11,6 @@ The form keeps three guarantees:
 from __future__ import annotations
 
 import asyncio
-import difflib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -25,6 +24,7 @@ from souverix.cli.commands.fleet.policies import POLICIES, format_ownership_warn
 from souverix.cli.commands.fleet.strategy import parse_wave
 from souverix.client import ApiError, AsyncClient, BadInput, ClientError, StatusCode, audit_reason
 from souverix.client.errors import ETAG_MISMATCH
+from souverix.console.catalog import EDITOR_TITLES
 from souverix.console.display import suggest_filter_field
 from souverix.console.forms import messages
 from souverix.console.forms.action import (
@@ -37,9 +37,12 @@ from souverix.console.forms.action import (
 from souverix.console.forms.submission import compute_digest, get_created_resource_url
 from souverix.console.pages.policy_preview import load_preview
 from souverix.console.resources.policy_yaml import (
+    MAX_PROBLEMS,
+    MAX_TEXT_BYTES,
     InvalidDocument,
     PolicySource,
     Problem,
+    diff_texts,
     export_policy,
     format_document,
 )
@@ -48,9 +51,6 @@ from souverix.console.view import PageView
 from souverix.manual_changes import OWNER_LABEL
 from souverix.three_way_merge import merge_documents
 from souverix.v1 import policy_pb2
-
-#: The titles of the actions that the editor handles, by action name.
-EDITOR_TITLES = {"create-policy": "Create policy", "edit-policy": "Edit policy"}
 
 #: The server numbers at most this many lines.
 MAX_NUMBERED_LINES = 5000
@@ -150,7 +150,8 @@ class PolicyEditor:
             self._set_base(current)
         _keep_owner(source, current)
         stored_text = "" if current is None else self._form["before"]
-        review.diff = await asyncio.to_thread(_diff, stored_text, source)
+        new_text = await asyncio.to_thread(format_document, source.document)
+        review.diff = await asyncio.to_thread(diff_texts, stored_text, new_text)
         if not review.diff:
             review.alerts = ["No changes to save. The stored policy already has this content."]
             return None
@@ -190,7 +191,7 @@ class PolicyEditor:
         """Merges a concurrent edit into the text, and marks the fields that both users changed."""
         base = await asyncio.to_thread(PolicySource, self._form["before"])
         document, overlaps = merge_documents(base.document, ours.document, export_policy(current))
-        self._text = format_document(document)
+        self._text = await asyncio.to_thread(format_document, document)
         merged, author = await self._parse(), current.update_principal or "Another user"
         self._review.alerts.append(
             f"{author} changed this policy while you were editing. Your changes have not been "
@@ -198,8 +199,10 @@ class PolicyEditor:
         )
         self._review.problems += [
             Problem(merged.find_line(path), f"{author} also changed {path}; saving overwrites it")
-            for path in map(".".join, overlaps)
+            for path in map(".".join, overlaps[:MAX_PROBLEMS])
         ]
+        if overlaps[MAX_PROBLEMS:]:
+            self._review.problems.append(Problem(0, "you both changed more fields; check the diff"))
         return merged
 
     async def _preview(self, policy: policy_pb2.Policy, current: policy_pb2.Policy | None) -> None:
@@ -273,6 +276,7 @@ class PolicyEditor:
             "sheet": self._review,
             "document": self._text,
             "line_count": min(self._text.count("\n") + 1, MAX_NUMBERED_LINES),
+            "max_bytes": MAX_TEXT_BYTES,
             "domain": self._domain,
             "policy_id": self._name.rpartition("/")[2],
             "versions": versions,
@@ -305,12 +309,6 @@ def _keep_owner(source: PolicySource, current: policy_pb2.Policy | None) -> None
         raise InvalidDocument(Problem(line, f"the editor cannot change the label {OWNER_LABEL}"))
     if owner:
         source.policy.spec.labels[OWNER_LABEL] = owner
-
-
-def _diff(stored_text: str, source: PolicySource) -> list[str]:
-    """Returns a unified diff, without its file headers and its first hunk header."""
-    new_lines = format_document(source.document).splitlines()
-    return list(difflib.unified_diff(stored_text.splitlines(), new_lines, lineterm=""))[3:]
 
 
 def _find_error_path(error: ClientError) -> str:

@@ -6,9 +6,12 @@ aliases are measured before they are expanded.
 
 from __future__ import annotations
 
+import difflib
+import operator
 import re
+from collections.abc import Sequence
 from contextlib import suppress
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Any, NamedTuple
 
 import yaml
@@ -27,12 +30,20 @@ from souverix.client import BadInput
 from souverix.three_way_merge import Document
 from souverix.v1.policy_pb2 import Policy
 
+#: Maximum size of the text. It is four times that of a stored policy, to allow for indentation and comments.
+MAX_TEXT_BYTES = 256 * 1024
+
 #: Limits for a document with its aliases expanded. The characters are those of all values and their paths.
 MAX_VALUES = 50_000
 MAX_CHARACTERS = 4_000_000
 
 #: Maximum number of problems that are reported at once.
 MAX_PROBLEMS = 10
+
+#: Matching lines takes at least quadratic time, so a diff shows a longer changed range as one replacement.
+MAX_MATCHED_LINES = 2000
+
+_CONTEXT_LINES = 3
 
 
 class Problem(NamedTuple):
@@ -61,10 +72,30 @@ def format_document(document: Document) -> str:
     return f"{write_yaml(document)}\n"
 
 
+def diff_texts(old_text: str, new_text: str) -> list[str]:
+    """Returns a unified diff, without its file headers and its first hunk header."""
+    old, new = old_text.splitlines(), new_text.splitlines()
+    start = _count_skippable_lines(old, new)
+    old, new = old[start:], new[start:]
+    if end := _count_skippable_lines(old[::-1], new[::-1]):
+        old, new = old[:-end], new[:-end]
+    if len(old) * len(new) > MAX_MATCHED_LINES**2:
+        return [*(f"-{line}" for line in old), *(f"+{line}" for line in new)]
+    return list(difflib.unified_diff(old, new, n=_CONTEXT_LINES, lineterm=""))[3:]
+
+
+def _count_skippable_lines(old: Sequence[str], new: Sequence[str]) -> int:
+    """Counts the equal leading lines that a diff does not need as context."""
+    equal_count = sum(takewhile(bool, map(operator.eq, old, new)))
+    return max(0, equal_count - _CONTEXT_LINES)
+
+
 class PolicySource:
     """A parsed policy, with the line of each field. Raises `InvalidDocument`."""
 
     def __init__(self, text: str) -> None:
+        if len(text.encode(errors="replace")) > MAX_TEXT_BYTES:
+            raise InvalidDocument(Problem(0, f"the document exceeds {MAX_TEXT_BYTES // 1024} KiB"))
         self._lines: dict[str, int] = {}
         self._value_count = self._character_count = 0
         try:

@@ -6,6 +6,10 @@
   const gutter = document.querySelector(".gutter");
 
   editor.addEventListener("input", () => {
+    // The server cannot return a text that is too large to receive.
+    const maxBytes = Number(editor.dataset.maxBytes);
+    const isTooLarge = new Blob([editor.value]).size > maxBytes;
+    editor.setCustomValidity(isTooLarge ? `The document exceeds ${maxBytes / 1024} KiB.` : "");
     const lines = editor.value.split("\n");
     if (lines.length !== gutter.children.length) {
       // This also clears the error marks, which may no longer be on the right lines.

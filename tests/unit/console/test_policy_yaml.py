@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from souverix.console.resources.policy_yaml import InvalidDocument, PolicySource
+from souverix.console.resources.policy_yaml import InvalidDocument, PolicySource, diff_texts
 
 HEAD = "policy:\n  name: d/p\n  spec:\n    "
 BOMB = ", ".join(f"&a{level + 1} [*a{level}, *a{level}]" for level in range(40))
@@ -35,3 +35,12 @@ def test_an_error_is_reported_at_its_line(spec: str, line: int, message: str) ->
 def test_values_are_never_expanded() -> None:
     source = PolicySource(HEAD + "tags: ['${HOME}', '@/etc/passwd']")
     assert source.policy.spec.tags == ["${HOME}", "@/etc/passwd"]
+
+
+def test_the_diff_of_a_large_policy_is_exact_for_a_local_edit_and_coarse_otherwise() -> None:
+    text = "".join(f"a{index}\nb{index}\n" for index in range(10_000))
+
+    assert diff_texts(text, text) == []
+    local_diff = diff_texts(text, text.replace("a5\n", "c\n"))
+    assert local_diff == [" b3", " a4", " b4", "-a5", "+c", " b5", " a6", " b6"]
+    assert {line[0] for line in diff_texts(text, text.replace("a", "c"))} == {"-", "+"}
