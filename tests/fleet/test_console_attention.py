@@ -10,6 +10,7 @@ import pytest
 
 from tests.fleet.console import console_page
 from tests.fleet.fleet import Controller, Fleet
+from tests.process.console.consoles import text_of
 
 QUEUE = "/domains/global/attention"
 
@@ -62,3 +63,33 @@ def test_the_items_of_a_kind_are_acknowledged_together(fleet: Fleet, zone: Contr
 
 def test_an_unknown_kind_is_rejected(fleet: Fleet) -> None:
     assert console_page(fleet, f"{QUEUE}?kind=nothing").status_code == 400
+
+
+def test_the_empty_queue_of_a_partitioned_zone_is_not_an_all_clear(fleet: Fleet) -> None:
+    """The item about the link belongs to the parent domain, which this user cannot read."""
+    zone, user = fleet.add_controller("zone"), fleet.add_user("eva", "viewer", "zone")
+    fleet.advance(seconds=15)
+    before = f"?at={datetime.now(UTC):%Y-%m-%dT%H:%M:%S}"
+    fleet.advance(seconds=15)
+    fleet.partition(zone)
+    fleet.advance(seconds=130)
+    during = f"?at={datetime.now(UTC):%Y-%m-%dT%H:%M:%S}"
+
+    def read(path: str) -> str:
+        return text_of(console_page(fleet, f"/domains/zone{path}", user=user))
+
+    def check_warnings(query: str) -> None:
+        for path in ("", "/attention"):
+            page = read(path + query)
+            assert "No known items." in page
+            assert "Items may be missing: the data is up to 2m old" in page
+
+    check_warnings("")
+    assert "items may be missing" in fleet.root.ctl("get attention --domain zone").err
+    assert "may be missing" not in console_page(fleet, "/domains/zone/attention", at=zone).text
+
+    fleet.heal(zone)
+    fleet.advance(seconds=180)
+    check_warnings(during)
+    assert "Nothing needs attention" in read("/attention")
+    assert "may be missing" not in read(f"/attention{before}")

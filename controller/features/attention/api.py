@@ -95,6 +95,8 @@ class AttentionService(ServicePart):
             unknown_kinds=UNKNOWN_KINDS if is_historical else (),
             as_of_time=timestamp(min(now_ms, get_current_freshness(self._replica).known_ms)),
         )
+        if unreachable := reader.find_unreachable_domains(item_filter):
+            reply.unreachable_since_time.FromMilliseconds(min(unreachable.values()))
         if request.summarize_kinds and last_sort_key is None:
             reply.kind_summaries.extend(reader.summarize_kinds(selected_items))
         if len(remaining_items) > len(reply.items):

@@ -160,6 +160,10 @@ class ItemReader:
         for scored_item in scored_items:
             yield _item_to_message(state_view or self._state_view, scored_item, freshness)
 
+    def find_unreachable_domains(self, item_filter: ItemFilter) -> dict[str, int]:
+        """Maps each requested domain whose items may be missing to the time at which it became unreachable."""
+        return self._freshness().unreachable_domains(item_filter.domains())
+
     def summarize_kinds(
         self, scored_items: Iterable[ScoredItem]
     ) -> Iterator[attention_pb2.AttentionKindSummary]:

@@ -121,12 +121,14 @@ def get_attention(session: Session, name: str, **option_values: Any) -> None:
         present_rows(session, get_reply, COLUMNS, [item])
         return
     request = attention_pb2.ListAttentionItemsRequest()
-    reply = send_list(session, request, option_values, COLUMNS, "nothing needs attention", name)
+    reply = send_list(session, request, option_values, COLUMNS, "no attention items found", name)
     if session.output.is_table:
         if not reply.complete:
             session.output.note(
                 "the controller has not finished evaluating the fleet; items may be missing or stale"
             )
+        if reply.HasField("unreachable_since_time"):
+            session.output.note("some domains have no current data; items may be missing or stale")
         if reply.unknown_kinds:
             kinds = (
                 enum_name(attention_pb2.AttentionKind.DESCRIPTOR, kind)
