@@ -105,3 +105,24 @@ def test_markup_in_a_document_is_escaped(fleet: Fleet) -> None:
         page = console_page(fleet, CREATE, {"document": text, "reason": f'">{markup}'})
         assert "<img>" not in page.text
         assert get_form(page)["document"] == text
+
+
+def test_a_link_with_a_malformed_name_is_a_bad_request(fleet: Fleet) -> None:
+    for url in (
+        f"{CREATE}&id=../x",
+        f"{CREATE}&id=..",
+        f"{CREATE}&id=a/b&version=app=1",
+        "/do/create-policy?domain=..&id=x",
+        "/do/create-policy?domain=../x",
+        "/do/edit-policy?name=global/..",
+    ):
+        assert console_page(fleet, url).status_code == 400, url
+
+
+def test_a_malformed_name_in_the_text_is_not_blamed_on_the_controller(fleet: Fleet) -> None:
+    document = "policy: {name: global/.., spec: {priority: 1}}"
+
+    page = console_page(fleet, CREATE, {"document": document})
+
+    assert get_form(page)["document"].strip() == document
+    assert "the controller returned" not in page.text

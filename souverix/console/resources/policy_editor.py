@@ -42,6 +42,7 @@ from souverix.console.resources.policy_yaml import (
     InvalidDocument,
     PolicySource,
     Problem,
+    check_name_segments,
     diff_texts,
     export_policy,
     format_document,
@@ -102,6 +103,7 @@ class PolicyEditor:
             self._domain = self._name.split("/")[1]
         elif self._form["name"] or not self._domain:
             raise BadInput("the URL does not identify which resources to change")
+        check_name_segments(self._domain, form.get("id", ""))
         # Browsers drop a text area's leading newline, which would shift the line numbers.
         self._text = form.get("document", "").lstrip("\n")
         self._source: PolicySource | None = None

@@ -24,6 +24,7 @@ from souverix.cli.commands.declarations import (
 from souverix.cli.commands.fleet.policies import POLICIES
 from souverix.cli.documents import encrypt_mapping
 from souverix.cli.field_errors import field_errors
+from souverix.cli.options import parse_resource_ids
 from souverix.cli.output.json_yaml import read_documents_text, write_yaml
 from souverix.cli.output.yaml_dialect import Loader
 from souverix.client import BadInput
@@ -62,8 +63,16 @@ class InvalidDocument(Exception):
         self.problems = problems
 
 
+def check_name_segments(*ids: str) -> None:
+    """Raises `BadInput` if an ID would change the structure of a name. The controller checks all other rules."""
+    for id_ in ids:
+        if "/" in id_ or id_ in (".", ".."):
+            raise BadInput(f"{id_!r} is not a valid ID")
+
+
 def export_policy(policy: Policy) -> Document:
-    """Returns the document that `souverixctl export` writes for a policy. Raises `ClientError` for an invalid name."""
+    """Returns the document that `souverixctl export` writes for a policy. Raises `BadInput` for a malformed name."""
+    check_name_segments(*parse_resource_ids(POLICIES.names, policy.name))
     return serialize_resource(POLICIES, policy)[1]
 
 
