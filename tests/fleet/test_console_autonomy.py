@@ -86,3 +86,26 @@ def test_both_sides_show_the_replay_and_estimate_its_end(fleet: Fleet) -> None:
     assert not fleet.root.api.GetDomain(request).domain.HasField("replay")
     assert not zone.api.GetSite(controller_pb2.GetSiteRequest()).HasField("replay")
     assert len(fleet.root.node_ids(domain="zone")) == 800
+
+
+def test_a_rollout_shows_a_zone_as_returning_and_then_replaying(fleet: Fleet) -> None:
+    link = SlowMemoryLink(fleet.root.address, bytes_per_s=1e6, round_trip_s=0.1)
+    zone = fleet.add_controller("zone", settings={"parent.addresses": [link.address]})
+    fleet.add_node("n1", zone)
+    fleet.root.ctl("create policy global/sip --config app:port=1 --soak-time 1h --yes")
+    fleet.advance(seconds=15)
+    link.bytes_per_s = 1000
+    link.reset()
+    for batch in range(20):
+        create_nodes(zone, f"batch-{batch}", 40)
+    request = domain_pb2.GetDomainRequest(name="domains/zone", view=domain_pb2.DOMAIN_VIEW_SUMMARY)
+
+    for mode, field in (("returning", "total_events"), ("replaying", "replayed_events")):
+        for _ in range(600):
+            fleet.advance(seconds=0.1)
+            if getattr(fleet.root.api.GetDomain(request).domain.replay, field):
+                break
+        page = text_of(console_page(fleet, "/domains/global/rollouts/sip"))
+        page = page.partition("Rollout status")[2]
+        assert re.search(f"zone . {mode} Last known", page)
+        assert not re.search("autonomous|unreachable|disconnected|cannot be reached", page)

@@ -20,7 +20,10 @@ def install(host: Host) -> None:
     """Registers RolloutService and JobService, and runs the rollout engine on the leader."""
     replica = host.replica
     host.serve(
-        rollout_pb2, RolloutMethods(replica), RolloutControl(replica), RolloutReports(replica)
+        rollout_pb2,
+        RolloutMethods(replica),
+        RolloutControl(replica),
+        RolloutReports(replica, host.links),
     )
     host.serve(job_pb2, JobMethods(replica))
     host.run_on_leader(RolloutReconciler(replica, host.links, host.ledger_handover))

@@ -138,7 +138,7 @@ def _advance_before_canary(run: RolloutRun, rollout: Rollout) -> bool:
 def _await_canary(run: RolloutRun, rollout: Rollout) -> None:
     """Sets the reason of a rollout whose canary is chosen."""
     if run.candidate.is_unreachable:
-        run.reason = f"the canary {run.candidate.node} is in a disconnected domain"
+        run.reason = f"the canary {run.candidate.node} is in a domain without current data"
     elif waves := rollout.strategy.waves:
         run.reason = (
             f"{wave_display_name(waves[0], 0)}: waiting for the first node to update and soak"
