@@ -116,16 +116,26 @@ _NO_REPORT = np.iinfo(np.int64).max
 
 
 class ScopeSums:
-    """Node totals for a set of domains. A node's mode is reported as unknown while its controller is unreachable."""
+    """Node totals for a set of domains. A node's mode is reported as unknown while its controller is unreachable.
+
+    If `domains` is a changing part of a subtree, pass that subtree as `part_of` (see `Totals.aggregate_part`).
+    """
 
     def __init__(
-        self, columns: NodeColumns | NodeSubset, domains: Sequence[str], freshness: Freshness
+        self,
+        columns: NodeColumns | NodeSubset,
+        domains: Sequence[str],
+        freshness: Freshness,
+        part_of: Sequence[str] = (),
     ) -> None:
         to_codes, totals = columns.values["domain"].existing_codes, columns.totals
         unreachable = [
             domain for domain in domains if freshness.unreachable_since_ms(domain) is not None
         ]
-        self.sums = totals.aggregate(to_codes(domains))
+        codes = to_codes(domains)
+        self.sums = (
+            totals.aggregate_part(codes, to_codes(part_of)) if part_of else totals.aggregate(codes)
+        )
         self._unreachable_sums = (
             totals.aggregate_numeric(to_codes(unreachable)) if unreachable else None
         )
@@ -223,10 +233,7 @@ class DomainSummaries:
     def for_domain(self, domain: str) -> domain_pb2.DomainSummary:
         """Returns a domain's summary, without the oldest report time. The result is cached until a count changes."""
         subtree = self.tree.subtree(domain)
-        conflicts, backlog = (
-            sum(counts.get(subdomain, 0) for subdomain in subtree) if counts else 0
-            for counts in (self.conflicts, self.backlogs)
-        )
+        conflicts, backlog = _sum_in(self.conflicts, subtree), _sum_in(self.backlogs, subtree)
         change_count = self.columns.totals.change_count_in(
             self.columns.values["domain"].existing_codes(subtree)
         )
@@ -242,6 +249,17 @@ class DomainSummaries:
             summary.unreachable_domain_count = len(unreachable_domains)
             summary.open_conflict_count, summary.backlog_message_count = conflicts, backlog
             self.cache[domain] = (cache_key, summary)
+        return summary
+
+    def for_descendants(self, ancestor: str, domains: Sequence[str]) -> domain_pb2.DomainSummary:
+        """Returns the summary of some of `ancestor`'s descendants, as if they were the subtree of an empty domain."""
+        scope = ScopeSums(self.columns, domains, self.freshness, self.tree.subtree(ancestor))
+        summary = _build_summary(scope)
+        summary.subtree_domain_count = len(domains)
+        summary.unreachable_domain_count = len(self.freshness.unreachable_domains(domains))
+        summary.open_conflict_count = _sum_in(self.conflicts, domains)
+        summary.backlog_message_count = _sum_in(self.backlogs, domains)
+        self._fill_age(summary, self.oldest, domains)
         return summary
 
     def for_cluster(self, domain: str) -> domain_pb2.DomainSummary | None:
@@ -306,6 +324,10 @@ class DomainSummaries:
         return ScopeSums(self.columns, domains, self.freshness)
 
 
+def _sum_in(counts: Mapping[str, int], domains: Sequence[str]) -> int:
+    return sum(counts[domain] for domain in counts.keys() & domains)
+
+
 def cluster_state(scope: ScopeSums, policies: Sequence[PolicyAtRevision]) -> drift_pb2.ClusterState:
     """Returns the release that a domain's policies require of all nodes, and the most commonly reported release."""
     cluster = drift_pb2.ClusterState()
@@ -368,7 +390,7 @@ def _build_summary(scope: ScopeSums) -> domain_pb2.DomainSummary:
         (summary.target_versions, targets),
         (summary.policies, sums.distributions["governing_policy"]),
     ):
-        _fill_distribution(distribution, values)
+        fill_distribution(distribution, values)
     return summary
 
 
@@ -384,7 +406,7 @@ def _sum_compliance(scope: ScopeSums) -> drift_pb2.ComplianceSums:
     )
 
 
-def _fill_distribution(distribution: domain_pb2.Distribution, counts: Mapping[Any, int]) -> None:
+def fill_distribution(distribution: domain_pb2.Distribution, counts: Mapping[Any, int]) -> None:
     """Fills in the most frequent values. Empty values are not counted."""
     non_empty = {str(value): count for value, count in counts.items() if value and count > 0}
     most_frequent = nsmallest(MAX_VALUES, non_empty.items(), key=lambda item: (-item[1], item[0]))

@@ -236,6 +236,29 @@ class Totals:
         self._groups.move_to_end(codes)
         return NodeSums(self._sum_rows(codes), cached)
 
+    def aggregate_part(self, domains: Sequence[int], subtree: Sequence[int]) -> NodeSums:
+        """Like `aggregate`, for a part of `subtree` whose members change too often to cache it as a group.
+
+        A large part, such as the healthy zones of a region, is computed by subtracting the rest from the subtree.
+        """
+        sums, rest = self.aggregate_numeric(domains), list(set(subtree).difference(domains))
+        if len(rest) < len(domains):
+            whole, excess = self.aggregate(subtree).distributions, self._sum_distributions(rest)
+            sums.distributions = {name: whole[name] - excess[name] for name in DISTRIBUTIONS}
+        else:
+            sums.distributions = self._sum_distributions(domains)
+        return sums
+
+    def count_by_domain(self, enum: str, *values: int) -> npt.NDArray[np.float64]:
+        """Returns, by domain code, how many nodes have one of `values` in an enum. Trailing zeros may be missing."""
+        columns = [_STARTS[enum] + value for value in values]
+        counts: npt.NDArray[np.float64] = self._matrix[:, columns].sum(axis=1)
+        return counts
+
+    def count_unconfirmed_by_domain(self, status: str) -> npt.NDArray[np.float64]:
+        """Like `count_by_domain`, for the nodes that `NodeSums.count_confirmed` does not count."""
+        return self._matrix[:, 0] - self._matrix[:, _STARTS[_CONFIRMED_TOTALS[status]]]
+
     def change_count_in(self, domains: Sequence[int]) -> int:
         """Returns a counter that increases whenever the totals of any of the given domains change."""
         return int(

@@ -199,6 +199,10 @@ class Host:
         """Registers a gauge callback, which is called periodically on the event loop if metrics are enabled."""
         self.gauge_readers.append(read)
 
+    def provide(self, component: object) -> None:
+        """Makes a component available to other features through `get`."""
+        self._components[type(component)] = component
+
     def get(self, kind: type[T]) -> T:
         """Returns the installed component of type `kind`. Raises `LookupError` if there is none yet."""
         if kind not in self._components:

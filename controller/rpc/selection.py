@@ -48,7 +48,7 @@ async def select_nodes(replica: Replica, request: Any, domains: Sequence[str]) -
 
     Raises `InvalidWrite` for an invalid filter. A historical request can also raise the errors of `read_past_columns`.
     """
-    matches = _compile_node_filter(request)
+    matches = compile_node_filter(request)
     state_view: StateView
     if is_historical_request(request):
         time_ms = parse_as_of_time_ms(request)
@@ -67,9 +67,10 @@ async def select_nodes(replica: Replica, request: Any, domains: Sequence[str]) -
     return NodeSelection(state_view, freshness, columns, mask)
 
 
-def _compile_node_filter(request: Any) -> Filter | None:
-    text = getattr(request, "node_filter", "")
+def compile_node_filter(request: Any, field: str = "node_filter") -> Filter | None:
+    """Compiles the node filter in a request's `field`, or returns None if there is none. Raises `InvalidWrite`."""
+    text = getattr(request, field, "")
     try:
         return compile_filter(text) if text else None
     except InvalidWrite as error:
-        raise InvalidWrite(str(error), field="node_filter") from error
+        raise InvalidWrite(str(error), field=field) from error

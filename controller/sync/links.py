@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
@@ -371,6 +371,27 @@ class Links:
             domain = child_domains.get(controller) or (driver.session.peer_domain if driver else "")
             views.append(self._build_peer_view(controller, domain, PeerRole.CHILD, driver, ""))
         return views
+
+    def find_peer(self, controller: str) -> PeerView | None:
+        """Returns the status of the parent or of a child, or None if it has had no session with this process."""
+        if (session := self._last_session.get(controller)) is None:
+            return None
+        parent = self._replica.config.parent
+        if parent is not None and parent.controller == controller:
+            return self.get_parent_view(controller)
+        driver = self.children.get(controller)
+        return self._build_peer_view(controller, session.peer_domain, PeerRole.CHILD, driver, "")
+
+    def iter_lagging_peers(self, min_lag_ms: int) -> Iterator[str]:
+        """Yields the connected peers that are at least `min_lag_ms` behind, unless they wait for a scheduled batch."""
+        recent_ms = monotonic_ms() - min_lag_ms
+        for controller, driver in self.get_active_sessions().items():
+            in_sync_ms = driver.session.last_in_sync_ms
+            if in_sync_ms is not None and in_sync_ms > recent_ms:
+                continue  # This avoids computing the debt of almost every peer.
+            peer = self.find_peer(controller)
+            if peer and peer.debt and peer.debt.behind_ms >= min_lag_ms and not peer.next_sync_ms:
+                yield controller
 
     def get_parent_view(self, controller: str) -> PeerView:
         """Returns the status of the parent, whose ID is `controller`."""

@@ -12,6 +12,7 @@ from controller.features.domains.name_collisions import NameCollisionReconciler
 from controller.features.domains.node_counts import NodeCountRecorder
 from controller.features.domains.outage_recorder import OutageRecorder
 from controller.features.domains.registration import ChildRegistration
+from controller.rpc.graph_sources import DomainSource
 from controller.rpc.host import Host
 from souverix.v1 import availability_pb2, domain_pb2
 
@@ -26,6 +27,7 @@ def install(host: Host) -> None:
     host.run_on_leader(NameCollisionReconciler(replica))
     host.run_always(ConfigMismatchReporter(replica))
     domains = DomainMethods(replica, peers, lags, counts, host.pending_changes)
+    host.provide(DomainSource(domains.create_reader))
     host.serve(
         domain_pb2,
         domains,

@@ -125,6 +125,12 @@ class DomainReader:
             )
         return resource
 
+    def require_summaries(self, request_field: str) -> DomainSummaries:
+        """Returns the node statistics that a request field needs. Raises `InvalidField` in the BASIC view."""
+        if self.summaries is None:
+            raise InvalidField(request_field, "requires the SUMMARY view")
+        return self.summaries
+
     def read_retired(self, domain: str) -> domain_pb2.Domain | None:
         """Returns a retired domain, or None if the domain is not retired."""
         is_retired = domain in get_authority_table(self.state_view).retired
@@ -245,7 +251,7 @@ class DomainMethods(ServicePart):
     ) -> domain_pb2.GetDomainResponse:
         """Returns a domain, even if it is retired. Raises `NotFound` if it is deleted or unknown."""
         domain = parse_resource_id(request.name, "domains")
-        reader = await self._create_reader(request, [domain], caller)
+        reader = await self.create_reader(request, [domain], caller)
         if (retired_domain := reader.read_retired(domain)) is not None:
             return domain_pb2.GetDomainResponse(domain=retired_domain)
         resource = reader.read(domain)
@@ -277,7 +283,7 @@ class DomainMethods(ServicePart):
         ]
         next_offset = state.next_offset
         with track_index_lag() as lag:
-            reader = await self._create_reader(request, known_domains, caller)
+            reader = await self.create_reader(request, known_domains, caller)
         record_index_lag(lag.pending_node_count)
         read_domain = reader.read_retired if request.retired else reader.read
 
@@ -317,7 +323,7 @@ class DomainMethods(ServicePart):
             ]
             read_model.next_offset = state.next_offset
             with track_index_lag() as lag:
-                reader = await self._create_reader(request, domains, caller)
+                reader = await self.create_reader(request, domains, caller)
             read_model.pending_node_count = lag.pending_node_count
             return reader
 
@@ -472,7 +478,7 @@ class DomainMethods(ServicePart):
 
         return await write_domain(self._replica, request, caller, domain, decide, parent)
 
-    async def _create_reader(
+    async def create_reader(
         self, request: Any, domains: Sequence[str], caller: Caller
     ) -> DomainReader:
         """Returns a reader for `domains` at the request's `as_of_time`, or at the current time if that is unset."""

@@ -9,4 +9,4 @@ from souverix.v1 import graph_pb2
 
 def install(host: Host) -> None:
     """Registers the graph RPCs."""
-    host.serve(graph_pb2, GraphService(host.replica, host.links.peers))
+    host.serve(graph_pb2, GraphService(host))

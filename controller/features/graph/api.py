@@ -6,7 +6,7 @@ A relationship is stored in the lowest domain that contains both endpoints, so t
 from __future__ import annotations
 
 import hashlib
-from collections.abc import AsyncIterator, Callable, Hashable, Iterable, Sequence
+from collections.abc import AsyncIterator, Hashable, Iterable, Sequence
 from functools import partial
 from typing import Any
 
@@ -15,6 +15,7 @@ from controller.auth.caller import Caller
 from controller.features.graph.grouped import GroupedGraph
 from controller.features.graph.grouped_impact import add_impacts
 from controller.features.graph.health import fill_health
+from controller.features.graph.outlined import OutlinedGraph, check_outline
 from controller.features.graph.reads import GraphReader
 from controller.features.graph.watches import GraphWatch
 from controller.fleet.edges import (
@@ -24,15 +25,17 @@ from controller.fleet.edges import (
 from controller.fleet.resource import ResourceKind
 from controller.fleet.state_view import StateView, committed_state, find_node_placement
 from controller.fleet.twin.fields import check_relationship
-from controller.fleet.vertices import CONTROLLERS, DOMAINS, NODES, edge_endpoints
+from controller.fleet.twin.freshness import Freshness
+from controller.fleet.vertices import CONTROLLERS, DOMAINS, NODES, edge_endpoints, make_vertex_name
 from controller.readmodel.domain_summaries import DomainTree
 from controller.replica.node_rules import get_current_freshness
-from controller.replica.replica import Replica
+from controller.rpc.graph_sources import DomainSource, RolloutSource
 from controller.rpc.history import (
     compute_past_freshness,
     parse_as_of_time_ms,
     read_all_past_records,
 )
+from controller.rpc.host import Host
 from controller.rpc.resources import ResourceMethods
 from controller.rpc.rules.checks import endpoint_domains
 from controller.rpc.scopes import DomainScope
@@ -42,9 +45,8 @@ from federation.errors import InvalidField, NotFound
 from federation.events.aspects import RELATIONSHIP
 from federation.events.identifiers import is_valid_id
 from federation.state.retirement import domains_retired_after
-from federation.sync.phases import SyncPhase
 from federation.writes.placement import common_ancestor
-from souverix.v1 import graph_pb2
+from souverix.v1 import domain_pb2, graph_pb2
 
 #: Maximum number of values in one filter field.
 MAX_FILTER_VALUES = 64
@@ -58,15 +60,15 @@ CATCHING_UP_AFTER_MS = 10_000
 
 
 class GraphService(ResourceMethods[graph_pb2.Relationship]):
-    """Implements the graph and relationship RPCs. `peers` returns the state of this replica's sync links."""
+    """Implements the graph and relationship RPCs."""
 
     kind = ResourceKind(graph_pb2.Relationship, "relationships", RELATIONSHIP)
     check = staticmethod(check_relationship)
 
-    def __init__(self, replica: Replica, peers: Callable[[], Sequence[PeerView]]) -> None:
-        super().__init__(replica)
-        self._peers = peers
-        self._index = replica.nodes.graph
+    def __init__(self, host: Host) -> None:
+        super().__init__(host.replica)
+        self._host, self._links = host, host.links
+        self._index = host.replica.nodes.graph
 
     async def create(self, request: Any, caller: Caller) -> Any:
         """Creates a relationship. The default domain and ID are derived from its endpoints and type."""
@@ -141,27 +143,65 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         self, request: graph_pb2.GetGroupedGraphRequest, caller: Caller
     ) -> graph_pb2.GetGroupedGraphResponse:
         """Returns a subtree's graph with similar nodes grouped, optionally as of an earlier time."""
-        replica, can_view = (
-            self._replica,
-            self._replica.authorizer.build_visibility_predicate(caller),
-        )
-        request.domain = request.domain or replica.config.controller.domain
-        domains = DomainScope(replica, request).domains()
-        if request.HasField("as_of_time"):
-            state_view = await read_all_past_records(replica, domains, parse_as_of_time_ms(request))
-            nodes = await select_nodes(replica, request, domains)
-            freshness = compute_past_freshness(replica, state_view, parse_as_of_time_ms(request))
-            reader, pending = (
-                GraphReader(state_view, load_declared_edges(state_view), freshness, can_view),
-                0,
-            )
+        check_outline(request)
+        request.domain = request.domain or self._replica.config.controller.domain
+        domains = DomainScope(self._replica, request).domains()
+        if request.HasField("outline"):
+            reply = await self._build_outline(request, domains, caller)
         else:
+            graph = GroupedGraph(*await self._read_subtree(request, domains, caller), domains)
+            add_impacts(graph, request.failing_vertex)
+            reply = graph.reply
+        if not request.HasField("as_of_time"):
+            reply.pending_node_count = self._replica.nodes.freshness().pending
+        return reply
+
+    async def _build_outline(
+        self, request: graph_pb2.GetGroupedGraphRequest, domains: Sequence[str], caller: Caller
+    ) -> graph_pb2.GetGroupedGraphResponse:
+        is_current = not request.HasField("as_of_time")
+        list_request = domain_pb2.ListDomainsRequest(
+            view=domain_pb2.DOMAIN_VIEW_SUMMARY,
+            as_of_time=None if is_current else request.as_of_time,
+        )
+        domain_reader = await self._host.get(DomainSource).create_reader(
+            list_request, domains, caller
+        )
+        summaries, rollout = domain_reader.require_summaries("outline"), None
+        if request.rollout and is_current:
+            source = self._host.get(RolloutSource)
+            rollout = await source.classify_nodes(request.rollout, request.domain)
+        reader, nodes = await self._read_subtree(request, domains, caller, summaries.freshness)
+        if not is_current:
+            exists = reader.topology.exists
+            domains = [domain for domain in domains if exists(make_vertex_name(DOMAINS, domain))]
+
+        def find_peer(controller: str) -> PeerView | None:
+            is_live = is_current and self._replica.is_leader
+            return self._links.find_peer(controller) if is_live else None
+
+        graph = OutlinedGraph(request, reader, nodes, domain_reader, summaries, find_peer, rollout)
+        return graph.build(domains)
+
+    async def _read_subtree(
+        self,
+        request: graph_pb2.GetGroupedGraphRequest,
+        domains: Sequence[str],
+        caller: Caller,
+        freshness: Freshness | None = None,
+    ) -> tuple[GraphReader, NodeSelection]:
+        """Returns the graph and the nodes of `domains` at the requested time. A current read reuses `freshness`."""
+        replica = self._replica
+        can_view = replica.authorizer.build_visibility_predicate(caller)
+        if not request.HasField("as_of_time"):
             nodes = await select_nodes(replica, request, domains)
-            reader, pending = self._create_reader(can_view), replica.nodes.freshness().pending
-        graph = GroupedGraph(reader, nodes, domains)
-        add_impacts(graph, request.failing_vertex)
-        graph.reply.pending_node_count = pending
-        return graph.reply
+            nodes = nodes._replace(freshness=freshness or nodes.freshness)
+            return self._create_reader(can_view, nodes), nodes
+        time_ms = parse_as_of_time_ms(request)
+        state_view = await read_all_past_records(replica, domains, time_ms)
+        nodes = await select_nodes(replica, request, domains)
+        freshness = compute_past_freshness(replica, state_view, time_ms)
+        return GraphReader(state_view, load_declared_edges(state_view), freshness, can_view), nodes
 
     async def watch_graph(
         self, request: graph_pb2.WatchGraphRequest, caller: Caller
@@ -209,7 +249,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
     def _create_reader(
         self, can_view: DomainVisibility, nodes: NodeSelection | None = None
     ) -> GraphReader:
-        freshness = get_current_freshness(self._replica)
+        freshness = nodes.freshness if nodes else get_current_freshness(self._replica)
         return GraphReader(
             self._state, self._index.edges(), freshness, can_view, self._find_lagging_peers(), nodes
         )
@@ -226,18 +266,11 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
 
     def _change_marker(self) -> Hashable:
         """Returns a value that changes on every commit and whenever a sync session changes state."""
-        sessions = frozenset((peer.controller, peer.phase) for peer in self._peers())
+        sessions = frozenset((peer.controller, peer.phase) for peer in self._links.peers())
         return self._replica.state.next_offset, sessions, self._find_lagging_peers()
 
     def _find_lagging_peers(self) -> frozenset[str]:
-        return frozenset(
-            peer.controller
-            for peer in self._peers()
-            if peer.phase is SyncPhase.SYNCING
-            and peer.next_sync_ms is None  # Lag is expected between scheduled syncs.
-            and peer.debt is not None
-            and peer.debt.behind_ms >= CATCHING_UP_AFTER_MS
-        )
+        return frozenset(self._links.iter_lagging_peers(CATCHING_UP_AFTER_MS))
 
 
 def generated_id(spec: graph_pb2.RelationshipSpec) -> str:

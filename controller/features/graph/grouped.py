@@ -11,6 +11,7 @@ from itertools import groupby, islice
 from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
+from google.protobuf.message import Message
 
 from controller.features.graph.health import (
     TYPES_WITH_HEALTH,
@@ -18,6 +19,7 @@ from controller.features.graph.health import (
     HealthCondition,
     fill_health,
 )
+from controller.features.graph.outline import Entry, Outline
 from controller.features.graph.reads import GraphReader
 from controller.fleet.state_view import set_time
 from controller.fleet.vertices import (
@@ -29,13 +31,17 @@ from controller.fleet.vertices import (
     make_vertex_name,
     parse_vertex_id,
 )
+from controller.readmodel.columns import NodeColumns
 from controller.readmodel.grouping import Grouping
+from controller.readmodel.row_groups import Rows
 from controller.rpc.paging import PageBudget
 from controller.rpc.selection import NodeSelection
 from souverix.formatting import aggregate_health
 from souverix.v1 import graph_pb2, node_pb2
 
 T = TypeVar("T")
+
+GROUPS = "groups"
 
 #: The limit on each of relays, groups, declared edges and impacts in a response. A diagram cannot show more, and
 #: reading them blocks other requests.
@@ -49,44 +55,93 @@ class NodeGroupKey(NamedTuple):
     relay: str
     component_type: str
 
+    @classmethod
+    def from_row(cls, columns: NodeColumns, row: int) -> NodeGroupKey:
+        """Returns the group of the node in `row`."""
+        return cls(*(columns.get_value(column, row) for column in cls._fields))
+
     @property
     def name(self) -> str:
         """The group's vertex name."""
-        return "/".join(("groups", *self))
+        return "/".join((GROUPS, *self))
 
 
 _GROUPINGS = [Grouping(column) for column in NodeGroupKey._fields]
 
 
 class GroupedGraph:
-    """Builds the grouped graph of the selected nodes in `reply`. `domains` must list parents before children."""
+    """Builds the grouped graph of the selected nodes in `reply`.
 
-    def __init__(self, reader: GraphReader, nodes: NodeSelection, domains: Sequence[str]) -> None:
+    Args:
+        reader: The source of vertices and edges.
+        nodes: The selected nodes.
+        domains: The domains that the graph covers, parents first.
+        outline: The visible part of those domains. By default, everything is visible.
+        grouped_domains: The domains whose relays and groups are needed. Defaults to all.
+    """
+
+    def __init__(
+        self,
+        reader: GraphReader,
+        nodes: NodeSelection,
+        domains: Sequence[str],
+        outline: Outline | None = None,
+        grouped_domains: set[str] | None = None,
+    ) -> None:
         self.topology = reader.topology
-        self._reader, self._nodes = reader, nodes
+        self._reader, self._nodes, self._outline = reader, nodes, outline
         self._budget = PageBudget()
         self.reply = graph_pb2.GetGroupedGraphResponse(
             as_of_time=nodes.freshness.find_oldest_as_of_time(domains)
         )
+        #: The vertices in `reply`, and the relays and groups that the outline hides.
         self.vertices: dict[str, graph_pb2.Vertex] = {}
         #: Maps each group, relay and controller to its upstream relay or controller.
         self.uplinks: dict[str, str] = {}
         #: For each aggregated edge, the number of underlying edges in each condition.
         self._edges: defaultdict[Edge, Counter[HealthCondition]] = defaultdict(Counter)
-        self._add_domains(domains)
-        is_relay = nodes.columns.column("kind") == node_pb2.NODE_KIND_RELAY
-        for relay in self.truncate(nodes.columns.subjects(np.flatnonzero(nodes.mask & is_relay))):
+        self._add_domains(domains if outline is None else outline.listed)
+        if outline is not None:
+            self._add_domain_groups(outline)
+        relays, others = self.find_rows(grouped_domains or set(domains))
+        for relay in self.truncate(nodes.columns.subjects(relays)):
             self._add_with_uplink(relay)
-        self._add_groups(np.flatnonzero(nodes.mask & ~is_relay))
+        self._add_groups(others)
         #: The declared edges with at least one endpoint in this graph.
         self.declared = self.truncate(
             self.topology.filter_visible(self._incident_edges(domains), TYPES_WITH_HEALTH)
         )
         for edge in self.declared:
-            start, end = self.resolve_vertex(edge.start), self.resolve_vertex(edge.end)
-            self._count_edge(Edge(start, end, edge.type, relationship="any"), edge)
+            self._count_declared_edge(edge)
         for edge, conditions in self._edges.items():
-            self._add_edge(edge, conditions)
+            if self.find_visible(edge.start) == edge.start:
+                self._add_edge(edge._replace(end=self.find_visible(edge.end)), conditions)
+
+    def find_rows(self, domains: set[str]) -> tuple[Rows, Rows]:
+        """Returns the rows of the selected relays in `domains`, and those of the other selected nodes."""
+        columns = self._nodes.columns
+        rows = np.flatnonzero(self._nodes.mask & columns.in_domains(domains))
+        is_relay = columns.column("kind", rows) == node_pb2.NODE_KIND_RELAY
+        return rows[is_relay], rows[~is_relay]
+
+    def covers(self, name: str) -> bool:
+        """Returns whether `name` is one of the graph's vertices or selected nodes."""
+        return name in self.vertices or (name.startswith(f"{NODES}/") and self._nodes.has(name))
+
+    def find_visible(self, name: str) -> str:
+        """Returns the collapsed domain or domain group that hides a vertex, or else the vertex itself."""
+        entry = self._find_collapsed_entry(name)
+        return name if entry is None else entry.name
+
+    def _find_collapsed_entry(self, name: str) -> Entry | None:
+        collection, _, rest = name.partition("/")
+        if self._outline is None or collection not in (DOMAINS, GROUPS, NODES):
+            return None
+        domain = (
+            self.topology.vertex_domain(name) if collection == NODES else rest.partition("/")[0]
+        )
+        entry = self._outline.find_entry(domain)
+        return None if entry is None or entry.is_expanded else entry
 
     def truncate(self, items: Iterable[T]) -> list[T]:
         """Returns the first `MAX_PER_KIND` items, and marks the response as truncated if there are more."""
@@ -101,18 +156,13 @@ class GroupedGraph:
         columns = self._nodes.columns
         row = columns.ids.find_row(parse_vertex_id(endpoint))
         if row is not None and self._nodes.mask[row]:
-            group = NodeGroupKey(
-                *(
-                    columns.values[column].values[columns.column(column)[row]]
-                    for column in NodeGroupKey._fields
-                )
-            )
-            if group.name in self.vertices:
-                return group.name
+            group = NodeGroupKey.from_row(columns, row)
+            is_added = group.name in self.vertices
+            return group.name if is_added else make_vertex_name(DOMAINS, group.domain)
         domain = self.topology.vertex_domain(endpoint)
         return make_vertex_name(DOMAINS, domain) if domain else endpoint
 
-    def _add_domains(self, domains: Sequence[str]) -> None:
+    def _add_domains(self, domains: Iterable[str]) -> None:
         for domain in domains:
             vertex = make_vertex_name(DOMAINS, domain)
             if not self.topology.exists(vertex):  # Created after the requested time.
@@ -125,6 +175,12 @@ class GroupedGraph:
                 self._add_with_uplink(make_vertex_name(CONTROLLERS, controller))
             elif controller:
                 self._add_vertex(make_vertex_name(CONTROLLERS, controller))
+
+    def _add_domain_groups(self, outline: Outline) -> None:
+        for entry in outline.entries:
+            if entry.is_group:
+                kind, parent = graph_pb2.VERTEX_KIND_DOMAIN_GROUP, outline.parents[entry.domains[0]]
+                self._try_append_vertex(graph_pb2.Vertex(name=entry.name, kind=kind, domain=parent))
 
     def _add_with_uplink(self, vertex: str) -> None:
         """Adds a relay or controller vertex, and the control edge to its upstream vertex."""
@@ -201,11 +257,19 @@ class GroupedGraph:
         rows = columns.ids.find_rows(ids).astype(np.int64)
         included_vertices = {make_vertex_name(DOMAINS, domain) for domain in domains}
         included_vertices.update(columns.subjects(rows[self._nodes.mask[rows]]))
-        for vertex in sorted(included_vertices):
+        for vertex in sorted(included_vertices & declared_edges.vertices()):
             yield from declared_edges.list_outgoing(vertex)
             yield from (
                 edge for edge in declared_edges.into(vertex) if edge.start not in included_vertices
             )
+
+    def _count_declared_edge(self, edge: Edge) -> None:
+        """Counts a declared edge between the vertices that show its ends, unless it is inside a collapsed entry."""
+        start, end = (
+            self.find_visible(self.resolve_vertex(name)) for name in (edge.start, edge.end)
+        )
+        if start != end or self._find_collapsed_entry(self.resolve_vertex(edge.start)) is None:
+            self._count_edge(Edge(start, end, edge.type, relationship="any"), edge)
 
     def _count_edge(self, aggregate: Edge, edge: Edge) -> None:
         """Counts the health of `edge` towards the aggregated edge that represents it."""
@@ -231,7 +295,7 @@ class GroupedGraph:
         if (
             self._add_vertex(edge.start)
             and self._add_vertex(edge.end)
-            and self._try_reserve(message)
+            and self.try_reserve(message)
         ):
             self.reply.edges.append(message)
 
@@ -243,12 +307,14 @@ class GroupedGraph:
         return self._try_append_vertex(vertex)
 
     def _try_append_vertex(self, vertex: graph_pb2.Vertex) -> bool:
-        if fits := self._try_reserve(vertex):
+        if self.find_visible(vertex.name) != vertex.name:
             self.vertices[vertex.name] = vertex
+        elif self.try_reserve(vertex):
             self.reply.vertices.append(vertex)
-        return fits
+            self.vertices[vertex.name] = self.reply.vertices[-1]
+        return vertex.name in self.vertices
 
-    def _try_reserve(self, message: graph_pb2.Vertex | graph_pb2.Edge) -> bool:
+    def try_reserve(self, message: Message) -> bool:
         """Reserves response space for a message. Returns False and marks the response as truncated if it is full."""
         fits = self._budget.try_add(message)
         self.reply.truncated |= not fits

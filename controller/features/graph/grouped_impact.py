@@ -19,7 +19,7 @@ from souverix.v1 import graph_pb2
 
 def add_impacts(graph: GroupedGraph, vertex: str) -> None:
     """Adds the impact of a failure of `vertex` to the graph's response."""
-    if vertex not in graph.vertices:
+    if not graph.covers(vertex):
         return
     group_sizes = Counter(
         {name: message.group.node_count for name, message in graph.vertices.items()}
@@ -41,12 +41,12 @@ def add_impacts(graph: GroupedGraph, vertex: str) -> None:
     impacted_vertices = failing_vertices | {dependent.vertex for _, dependent in dependents}
     impacts: dict[tuple[str, EdgeType], graph_pb2.GroupedImpact] = {}
     for edge_type, dependent in dependents:
-        name = graph.resolve_vertex(dependent.vertex)
+        name = graph.find_visible(graph.resolve_vertex(dependent.vertex))
         empty_impact = graph_pb2.GroupedImpact(
             vertex=name, edge_type=graph_pb2.EdgeType.Name(edge_type)
         )
         impact = impacts.setdefault((name, edge_type), empty_impact)
-        count = 1 if dependent.vertex.startswith(f"{NODES}/") else group_sizes[name]
+        count = 1 if dependent.vertex.startswith(f"{NODES}/") else group_sizes[dependent.vertex]
         impact.node_count += count
         if dependent.lost:
             impact.lost_node_count += count

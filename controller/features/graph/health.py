@@ -95,7 +95,7 @@ class EdgeEvaluator:
                 self._endpoint_condition(edge, edge.start), self._endpoint_condition(edge, edge.end)
             )
         if edge.start.startswith(f"{CONTROLLERS}/"):
-            return self._session_condition(parse_vertex_id(edge.start), parse_vertex_id(edge.end))
+            return self.evaluate_session(parse_vertex_id(edge.start), parse_vertex_id(edge.end))
         return self._uplink_condition(edge.start)
 
     # Endpoints of declared edges.
@@ -163,26 +163,33 @@ class EdgeEvaluator:
             else HealthCondition(UPLINK_HEALTH[mode], f"{node} is {mode.name}")
         )
 
-    def _session_condition(self, child: str, parent: str) -> HealthCondition:
+    def find_session_hop(self, child: str, parent: str) -> Hop:
+        """Returns the link between two controllers, directed away from this controller."""
+        domain = self.topology.vertex_domain(f"{CONTROLLERS}/{child}")
+        is_downstream = get_authority_table(self.state_view).is_within(
+            self.topology.vertex_domain(f"{CONTROLLERS}/{parent}"), self.freshness.own_domain
+        )
+        return Hop(parent, child, domain) if is_downstream else Hop(child, parent, domain)
+
+    def evaluate_session(self, child: str, parent: str) -> HealthCondition:
         """Returns the condition of a sync session, as reported by the endpoint closer to this controller."""
         local_controller = committed_state(self.state_view).controller
-        domain = self.topology.vertex_domain(f"{CONTROLLERS}/{child}")
-        parent_domain = self.topology.vertex_domain(f"{CONTROLLERS}/{parent}")
-        is_downstream = get_authority_table(self.state_view).is_within(
-            parent_domain, self.freshness.own_domain
-        )
-        reporter, peer = (parent, child) if is_downstream else (child, parent)
+        hop = self.find_session_hop(child, parent)
+        reporter, peer = hop.near, hop.far
         if reporter != local_controller:
+            vertex = f"{CONTROLLERS}/{reporter}"
             unreachable = self._build_unreachable_condition(
-                f"{CONTROLLERS}/{reporter}", parent_domain if is_downstream else domain
+                vertex, self.topology.vertex_domain(vertex)
             )
             if unreachable is not None:
                 return unreachable
-        since_ms = self.freshness.get_link_down_since_ms(Hop(reporter, peer, domain))
+        since_ms = self.freshness.get_link_down_since_ms(hop)
         if (
             since_ms is not None
-            and self.freshness.get_link_schedule(Hop(reporter, peer, domain)) is None
-            and not self.freshness.is_air_gapped(parent_domain if is_downstream else domain)
+            and self.freshness.get_link_schedule(hop) is None
+            and not self.freshness.is_air_gapped(
+                self.topology.vertex_domain(f"{CONTROLLERS}/{peer}")
+            )
         ):
             return HealthCondition(
                 HealthState.DOWN, f"{reporter} is disconnected from {peer}", since_ms

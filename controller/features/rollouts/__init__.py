@@ -7,11 +7,13 @@ from functools import partial
 from controller.features.rollouts.api import RolloutMethods
 from controller.features.rollouts.control import RolloutControl
 from controller.features.rollouts.gauges import RolloutGauges
+from controller.features.rollouts.graph_source import classify_nodes
 from controller.features.rollouts.jobs import JobMethods
 from controller.features.rollouts.pending import explain_wait, pending_rollouts
 from controller.features.rollouts.prefetch import ReleasePrefetcher
 from controller.features.rollouts.reconciler import RolloutReconciler
 from controller.features.rollouts.reports import RolloutReports
+from controller.rpc.graph_sources import RolloutSource
 from controller.rpc.host import Host
 from souverix.v1 import job_pb2, rollout_pb2
 
@@ -23,6 +25,7 @@ def install(host: Host) -> None:
         rollout_pb2, RolloutMethods(replica), RolloutControl(replica), RolloutReports(replica)
     )
     host.serve(job_pb2, JobMethods(replica))
+    host.provide(RolloutSource(partial(classify_nodes, replica)))
     host.run_on_leader(RolloutReconciler(replica, host.links, host.ledger_handover))
     host.run_on_leader(ReleasePrefetcher(replica, host.node_links.link_manager, host.payloads))
     if replica.telemetry.is_on:

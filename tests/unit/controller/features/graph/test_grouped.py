@@ -153,3 +153,28 @@ async def test_a_zone_does_not_know_the_health_of_an_edge_to_its_neighbour(tmp_p
         await create(top, graph_pb2.RelationshipSpec(from_domain="ours", to_node="n1", type=MEDIA))
         await until(lambda: len(zone.replica.nodes.graph.edges()), "the edge")
         assert healths(await grouped(zone), MEDIA) == {("domains/ours", "nodes/n1"): ("UNKNOWN", 1)}
+
+
+async def test_a_collapsed_domain_stands_in_for_its_contents(fleet: Controller) -> None:
+    outline = {"collapsed": ["domains/zone-1"]}
+    assert list(healths(await grouped(fleet, outline=outline), SIGNALING)) == [
+        ("domains/zone-1", CORES)
+    ]
+    for vertex in (CORES, "nodes/c1", "controllers/global-control"):
+        whole = await grouped(fleet, failing_vertex=vertex)
+        folded = await grouped(fleet, failing_vertex=vertex, outline=outline)
+        names = {each.name for each in folded.vertices}
+        assert not names & {GATEWAYS, "nodes/r1"}
+        assert {impact.vertex for impact in folded.impacts} <= names
+        node_count = sum(impact.node_count for impact in whole.impacts)
+        assert sum(impact.node_count for impact in folded.impacts) == node_count > 0
+
+
+async def test_a_large_group_lists_its_revealed_and_most_urgent_nodes(
+    fleet: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("controller.features.graph.node_counts.MAX_MEMBERS", 2)
+    reply = await grouped(fleet, outline={"revealed": ["nodes/g3"]})
+    vertices = {vertex.name: vertex for vertex in reply.vertices}
+    assert [member.name for member in vertices[GATEWAYS].group.members] == ["nodes/g2", "nodes/g3"]
+    assert vertices["nodes/r1"].node.node_count == 1
