@@ -13,7 +13,7 @@ from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, lifecycle_pb2, node_pb2
 from tools.benchmarks.deployment import Deployment, deployed
 from tools.benchmarks.growth.common import TIMEOUT_S, count_indexed_nodes, pace
-from tools.benchmarks.growth.simulated_zone import Fact, SimulatedZone
+from tools.benchmarks.growth.simulated_zone import Fact, SimulatedZone, ZoneConfig
 from tools.benchmarks.growth.stall_probe import enable_health_listener
 from tools.benchmarks.growth.zone_group import ZoneGroup, run_event_loop
 from tools.benchmarks.report import say
@@ -38,7 +38,8 @@ class Region(ZoneGroup[SimulatedZone]):
     def __init__(
         self, deployment: Deployment, plans: Sequence[DomainPlan], loop: asyncio.AbstractEventLoop
     ) -> None:
-        super().__init__(deployment, [SimulatedZone(deployment, plan) for plan in plans], loop)
+        zones = [SimulatedZone(ZoneConfig.from_layout(deployment, plan)) for plan in plans]
+        super().__init__(deployment, zones, loop)
         self._controllers = [plan.domain for plan in deployment.plans if plan.replicas]
         self._nodes = 0
         self._random = random.Random(1)

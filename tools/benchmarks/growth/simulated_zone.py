@@ -10,8 +10,8 @@ import asyncio
 import os
 import random
 import time
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
 
 import grpc
 
@@ -39,7 +39,7 @@ from souverix.dial.dialer import Dialer, Unreachable
 from souverix.internal.v1 import event_pb2, sync_pb2, sync_pb2_grpc
 from souverix.trust.certificates import fingerprint
 from souverix.trust.channels import ClientTls
-from souverix.trust.files import TrustFiles
+from souverix.trust.files import Credentials, TrustFiles
 from souverix.trust.identity import Kind
 from souverix.trust.keys import Ed25519Verifier
 from tools.lab.layout import DomainPlan, LocalLayout
@@ -48,11 +48,36 @@ from tools.lab.layout import DomainPlan, LocalLayout
 Fact = tuple[str, str, Any]
 
 
-class SimulatedZone:
-    """The controller of `plan`, which must be registered at its parent. Not thread-safe."""
+class ZoneConfig(NamedTuple):
+    """The identity and keys of a simulated controller, and the ID and addresses of its parent."""
 
-    def __init__(self, layout: LocalLayout, plan: DomainPlan) -> None:
-        self.domain = plan.domain
+    identity: Identity
+    signer: Ed25519Signer
+    credentials: Credentials
+    root_public_key: bytes
+    parent: str
+    addresses: Sequence[str]
+
+    @classmethod
+    def from_layout(cls, layout: LocalLayout, plan: DomainPlan) -> ZoneConfig:
+        """Returns the configuration for the controller of `plan`."""
+        directory = layout.certificates.leaf(plan.domain, Kind.CONTROLLER, plan.controller)
+        return cls(
+            Identity(plan.controller, plan.domain, "1"),
+            Ed25519Signer.load(layout.signing_key(plan.domain)),
+            TrustFiles.in_directory(directory).read(),
+            Ed25519Signer.load(layout.root_key).public_key,
+            layout.plan(plan.parent).controller,
+            layout.addresses(plan.parent),
+        )
+
+
+class SimulatedZone:
+    """A controller, which must be registered at its parent. Not thread-safe."""
+
+    def __init__(self, config: ZoneConfig) -> None:
+        identity, credentials = config.identity, config.credentials
+        self.domain = identity.domain
         self.dials = 0
         self.last_error = ""
         #: While set, the zone ignores its connection but keeps it open, like a host that has lost power.
@@ -60,27 +85,25 @@ class SimulatedZone:
         #: The time between the last frame sent and the end of the most recent session.
         self.closed_after_s: float | None = None
         self._last_sent_s = 0.0
-        self._identity = Identity(plan.controller, plan.domain, "1")
-        self._signer = Ed25519Signer.load(layout.signing_key(plan.domain))
-        root_key = Ed25519Signer.load(layout.root_key).public_key
-        self._state = FederationState(plan.controller, Ed25519Verifier(), root_key)
+        self._identity, self._signer = identity, config.signer
+        self._state = FederationState(
+            identity.controller, Ed25519Verifier(), config.root_public_key
+        )
         self._clock = HybridClock(self._state.clock)
         self._log: list[event_pb2.Commit] = []
-        directory = layout.certificates.leaf(plan.domain, Kind.CONTROLLER, plan.controller)
-        credentials = TrustFiles.in_directory(directory).read()
         self._tls = ClientTls.from_credentials(
             credentials, credentials.controller_name(levels_up=1)
         )
         self._proofs = tuple(create_proof(self._signer, fingerprint(credentials.leaf)))
-        self._addresses = layout.addresses(plan.parent)
+        self._addresses = config.addresses
         path = PeerPath()
         self._settings = SyncSessionSettings(
-            controller=plan.controller,
+            controller=identity.controller,
             replica="r1",
-            domain=plan.domain,
-            incarnation="1",
+            domain=identity.domain,
+            incarnation=identity.incarnation,
             peer_role=PeerRole.PARENT,
-            peers={layout.plan(plan.parent).controller: ""},
+            peers={config.parent: ""},
             sync_interval_ms=0,
             get_peer_path=lambda _: path,
         )
@@ -100,11 +123,12 @@ class SimulatedZone:
 
     def write(self, facts: Iterable[Fact]) -> None:
         """Writes facts about the zone's nodes in one commit."""
-        proposal = self._propose()
+        self._write_facts(self._propose(), facts)
+
+    def _write_facts(self, proposal: Proposal, facts: Iterable[Fact]) -> None:
+        domain = proposal.identity.domain
         for node, aspect, body in facts:
-            proposal.write(
-                self.domain, f"nodes/{node}", ASPECTS[aspect], body, principal=f"node:{node}"
-            )
+            proposal.write(domain, f"nodes/{node}", ASPECTS[aspect], body, principal=f"node:{node}")
         self._commit(proposal)
 
     async def run(self) -> None:

@@ -20,7 +20,7 @@ from federation.sync.effects import Deliver, Effect, Ingest, Send
 from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.v1 import node_pb2
 from tools.benchmarks.growth.million import records
-from tools.benchmarks.growth.simulated_zone import SimulatedZone
+from tools.benchmarks.growth.simulated_zone import SimulatedZone, ZoneConfig
 from tools.lab.layout import DomainPlan, LocalLayout
 
 COMMITS_PER_READ = 64
@@ -33,7 +33,7 @@ class BulkZone(SimulatedZone):
     """A zone with a compressed log, which also serves its nodes' blobs. New nodes take the next of `numbers`."""
 
     def __init__(self, layout: LocalLayout, plan: DomainPlan, numbers: range) -> None:
-        super().__init__(layout, plan)
+        super().__init__(ZoneConfig.from_layout(layout, plan))
         #: The subject and content of the last report from `send_reports`.
         self.last_report: tuple[str, node_pb2.ActualState] | None = None
         self._numbers = numbers
