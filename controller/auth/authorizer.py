@@ -158,6 +158,14 @@ class Authorizer:
 
         return sees
 
+    def list_visible_roots(self, caller: Caller) -> list[str]:
+        """Returns the sorted IDs of the active domains that the caller may read, but whose parents it may not."""
+        records = self._state.authority.records
+        if not self.enforced:
+            return sorted(domain for domain in records if records[domain].parent not in records)
+        roots = self.grants().subtrees_with_role(self.resolve_principal(caller), Role.VIEWER)
+        return [root for root in roots if root in records]
+
     def allows(self, role: Role, caller: Caller, domain: str) -> bool:
         """Returns whether the caller has `role` in `domain`. Always True if RBAC is disabled."""
         return not self.enforced or self._has_role(self.resolve_principal(caller), role, domain)

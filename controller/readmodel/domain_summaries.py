@@ -6,7 +6,7 @@ A summary combines the counts from `totals` with controller reachability and the
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from heapq import nsmallest
 from typing import Any
@@ -21,7 +21,7 @@ from controller.fleet.twin.component_views import (
     get_component_version,
 )
 from controller.fleet.twin.connectivity import PRESENT_MS
-from controller.fleet.twin.domain import get_live_subtree
+from controller.fleet.twin.domain import get_live_subtree, tree_sort_key
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.last_known import REPORTED_STATUSES
 from controller.readmodel.column_types import NEVER
@@ -42,10 +42,21 @@ class DomainTree:
         self._state = state
         self._retired = retired_domains
         self._subtrees: dict[str, list[str]] = {}
+        self._sort_keys: dict[str, dict[str, str]] = {}
 
     def invalidate(self) -> None:
         """Clears the cache. Call this when the domain tree changes."""
         self._subtrees.clear()
+        self._sort_keys.clear()
+
+    def sort_keys(self, domain: str) -> Mapping[str, str]:
+        """Returns the `tree_sort_key` of each domain in a subtree, in ascending order."""
+        if domain not in self._sort_keys:
+            pairs = sorted(
+                (tree_sort_key(self._state, each), each) for each in self.subtree(domain)
+            )
+            self._sort_keys[domain] = {each: key for key, each in pairs}
+        return self._sort_keys[domain]
 
     def subtree(self, domain: str) -> list[str]:
         """Returns the domain and its descendants, parents first."""
@@ -130,7 +141,9 @@ class ScopeSums:
     ) -> None:
         to_codes, totals = columns.values["domain"].existing_codes, columns.totals
         unreachable = [
-            domain for domain in domains if freshness.unreachable_since_ms(domain) is not None
+            domain
+            for domain in freshness.exclude_reachable(domains)
+            if freshness.unreachable_since_ms(domain) is not None
         ]
         codes = to_codes(domains)
         self.sums = (
@@ -278,11 +291,19 @@ class DomainSummaries:
         summary.subtree_domain_count = domain_summary.subtree_domain_count
         return summary
 
-    def drifting_fraction(self, domain: str) -> float:
-        """Returns the fraction of nodes in a subtree that are drifting. Much cheaper than building a summary."""
-        codes = self.columns.values["domain"].existing_codes(self.tree.subtree(domain))
-        sums = self.columns.totals.aggregate_numeric(codes)
-        return sums.counts_by("drift_state")[drift_pb2.DRIFT_STATE_DRIFTING] / max(sums.nodes, 1)
+    def drifting_fractions(self, domains: Iterable[str]) -> dict[str, float]:
+        """Returns the fraction of drifting nodes in each domain's subtree, omitting subtrees without drift."""
+        totals, interner = self.columns.totals, self.columns.values["domain"]
+        counts = totals.count_by_domain("drift_state", drift_pb2.DRIFT_STATE_DRIFTING)
+        drifting = {
+            interner.values[code]: int(counts[code]) for code in np.flatnonzero(counts).tolist()
+        }
+        return {
+            domain: _sum_in(drifting, subtree)
+            / totals.aggregate_numeric(interner.existing_codes(subtree)).nodes
+            for domain in domains
+            if not drifting.keys().isdisjoint(subtree := self.tree.subtree(domain))
+        }
 
     def is_filtered_out(self, domain: str) -> bool:
         """Returns whether a node filter is active and matches no node in the domain."""

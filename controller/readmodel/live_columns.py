@@ -35,7 +35,7 @@ import numpy as np
 import numpy.typing as npt
 
 from controller.fleet.revisions.history import REVISION_ASPECTS
-from controller.fleet.twin.limit_acks import LimitAcks, may_change_limits
+from controller.fleet.twin.limit_acks import LimitAcks
 from controller.fleet.twin.measurements import NodeChange
 from controller.fleet.twin.node import HISTORY_ASPECTS, find_node
 from controller.readmodel.changes import Changes
@@ -630,8 +630,7 @@ class LiveColumns:
     def _on_commit(self, applied_commit: AppliedCommit) -> None:
         """Marks the nodes and domains that a commit affects for refresh."""
         self.groups.on_commit(applied_commit)
-        if may_change_limits(applied_commit):
-            self.limit_acks.invalidate()
+        self.limit_acks.on_commit(applied_commit)
         if applied_commit.authority_changed:
             self._invalidate_tree()
             self.domain_inputs.invalidate()
@@ -659,7 +658,7 @@ class LiveColumns:
                 self._dirty_domains[key.domain] = READ
             elif key.aspect == RETIREMENT:
                 self._mark_retired()
-            elif key.aspect == EXISTENCE:
+            elif key.aspect == EXISTENCE and subject.startswith("domains/"):
                 self._invalidate_tree()
         invalidate_trust_after_commit(self.columns, self._state, applied_commit)
         is_urgent = (

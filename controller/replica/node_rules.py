@@ -72,6 +72,7 @@ def get_current_freshness(replica: Replica) -> Freshness:
         leader_since_ms=None if live_view else replica.get_observed_since_ms(now_ms),
         get_bundle_history=replica.get_bundle_history,
         limit_acks=replica.nodes.limit_acks,
+        routes=replica.routes,
     )
 
 

@@ -37,6 +37,7 @@ from controller.fleet.log_rollback import pause_s, rollback_record_key
 from controller.fleet.revocation.entries import Revocations
 from controller.fleet.twin.freshness import LiveView
 from controller.fleet.twin.history import Histories
+from controller.fleet.twin.routes import Routes
 from controller.pki.key_sharing import KeySharing
 from controller.pki.key_store import KeyStore
 from controller.pki.root_of_trust import check_roots, read_root_chain
@@ -181,6 +182,7 @@ class Replica:
         self._observed_since_ms = 0
         self._is_leader_stalled = False
         #: Tracks how far this replica may lag behind the log.
+        self.routes = Routes(self.state, config.controller.domain)
         self.freshness = LogFreshness(
             self.continuity.read_head, self.state, self.changes, lambda: self.is_leader
         )
@@ -469,6 +471,7 @@ class Replica:
         GC_TUNER.record_commit(size_bytes)
         self.applied_bytes += size_bytes
         self._recent_commits.add(commit, size_bytes)
+        self.routes.on_commit(applied_commit)
         self.authorizer.on_commit(applied_commit)
         self.revocations.on_commit(applied_commit)
         self.membership_copies.on_commit(applied_commit)

@@ -5,21 +5,13 @@ Work is measured in executed lines of Python, which does not depend on the speed
 
 from __future__ import annotations
 
-import sys
 from collections import Counter
-from pathlib import Path
-from types import FrameType
-from typing import Any
 
 import pytest
 
-import controller
-import federation
 from tests.fleet.fleet import Fleet
-from tests.memory_channel import current_machine
+from tests.fleet.work import count_lines
 from tests.unit.controller.telemetry.recorded import RecordingTelemetry
-
-PACKAGES = tuple(str(Path(package.__path__[0])) for package in (controller, federation))
 
 #: A multiple of the intervals of all frequent timers.
 PERIOD_S = 60
@@ -34,24 +26,9 @@ def enable_metrics(fleet: Fleet) -> None:
 
 def count_idle_lines(fleet: Fleet) -> Counter[str]:
     """Returns how many lines the root controller executes in each function during an idle period."""
-    lines: Counter[str] = Counter()
-
-    def count_line(frame: FrameType, event: str, _: object) -> Any:
-        lines[frame.f_code.co_qualname] += event == "line"
-        return count_line
-
-    def trace_call(frame: FrameType, *_: object) -> Any:
-        is_root = current_machine.get() is fleet.root
-        return count_line if is_root and frame.f_code.co_filename.startswith(PACKAGES) else None
-
     fleet.advance(seconds=15)
-    previous_tracer = sys.gettrace()
-    sys.settrace(trace_call)
-    try:
+    with count_lines(fleet.root) as lines:
         fleet.advance(seconds=PERIOD_S)
-    finally:
-        sys.settrace(previous_tracer)
-    assert lines
     return lines
 
 

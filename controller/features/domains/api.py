@@ -267,7 +267,7 @@ class DomainMethods(ServicePart):
             scope = ScopeSums(nodes.columns, nodes.tree.subtree(domain), reader.freshness)
             resource.cluster_state.CopyFrom(cluster_state(scope, policies))
             resource.authority.claims.extend(
-                await find_authority_claims(self._replica, domain, self._peers())
+                await find_authority_claims(self._replica, domain, self._peers)
             )
         return domain_pb2.GetDomainResponse(domain=resource)
 
@@ -275,13 +275,8 @@ class DomainMethods(ServicePart):
         self, request: domain_pb2.ListDomainsRequest, caller: Caller
     ) -> domain_pb2.ListDomainsResponse:
         """Returns a page of domains, by default parents before children. Raises `InvalidField`."""
-        state = self._state
-        known_domains = [
-            domain
-            for domain in find_domains_in_scope(state, request)
-            if is_known_domain(state, domain) or domain in state.authority.retired
-        ]
-        next_offset = state.next_offset
+        keys_by_domain = self._find_sort_keys(request)
+        known_domains, next_offset = list(keys_by_domain), self._state.next_offset
         with track_index_lag() as lag:
             reader = await self.create_reader(request, known_domains, caller)
         record_index_lag(lag.pending_node_count)
@@ -293,14 +288,12 @@ class DomainMethods(ServicePart):
                 return None
             return resource if not request.kinds or resource.spec.kind in request.kinds else None
 
-        sort_keys = [tree_sort_key(state, domain) for domain in known_domains]
+        sort_keys = list(keys_by_domain.values())
         if request.drifting_first:
-            if reader.summaries is None:
-                raise InvalidField("drifting_first", "requires the SUMMARY view")
-            drift_fractions = map(reader.summaries.drifting_fraction, known_domains)
+            fractions = reader.require_summaries("drifting_first").drifting_fractions(known_domains)
             sort_keys = sorted(
-                f"{1 - fraction:.9f}\0{key}"
-                for fraction, key in zip(drift_fractions, sort_keys, strict=True)
+                f"{1 - fractions.get(domain, 0):.9f}\0{key}"
+                for domain, key in keys_by_domain.items()
             )
         member_domains = reader.summaries.cluster_domains.values() if reader.summaries else ()
         as_of = reader.freshness.find_oldest_as_of_time(set(known_domains).union(*member_domains))
@@ -309,6 +302,19 @@ class DomainMethods(ServicePart):
             reply.read_model.next_offset = next_offset
             reply.read_model.pending_node_count = lag.pending_node_count
         return reply
+
+    def _find_sort_keys(self, request: domain_pb2.ListDomainsRequest) -> Mapping[str, str]:
+        """Returns the `tree_sort_key` of each domain that a list request covers, in ascending order."""
+        state = self._state
+        has_retired = request.retired or is_historical_request(request)
+        if request.include_subtree and request.domain and not has_retired:
+            check_domain(state, check_id(request.domain, "domain"))
+            return self._replica.nodes.tree.sort_keys(request.domain)
+        return {
+            domain: tree_sort_key(state, domain)
+            for domain in find_domains_in_scope(state, request)
+            if is_known_domain(state, domain) or domain in state.authority.retired
+        }
 
     async def watch_domains(
         self, request: domain_pb2.WatchDomainsRequest, caller: Caller
@@ -514,9 +520,10 @@ class DomainMethods(ServicePart):
         """Counts the pending changes of the air gaps that `domains` show."""
         if self._pending_changes is None:
             return {}
+        local_or_unreachable = [domain for domain in domains if not freshness.is_reachable(domain)]
         hops = {
             air_gap.hop
-            async for domain in iter_in_slices(domains)
+            async for domain in iter_in_slices(local_or_unreachable)
             if (air_gap := freshness.find_air_gap_or_uplink(domain)) is not None
         }
         return {hop.domain: await self._pending_changes.count(hop) for hop in hops}

@@ -7,7 +7,7 @@ from since they were replaced.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from controller.auth.authorizer import is_always_visible
 from controller.eventlog.errors import LogError
@@ -28,11 +28,11 @@ MAX_EARLIER_RECORDS = 16
 
 
 async def find_authority_claims(
-    replica: Replica, domain: str, peers: Iterable[PeerView]
+    replica: Replica, domain: str, peers: Callable[[], Iterable[PeerView]]
 ) -> list[authority_pb2.AuthorityClaim]:
     """Returns the authority claims on a domain, starting with the active claim.
 
-    This controller must have the domain's authority record. `peers` are the links to other controllers. Former
+    This controller must have the domain's authority record. `peers` returns the links to other controllers. Former
     masters-of-record are omitted if the event log cannot be read.
     """
     state, key = replica.state, authority_key(domain)
@@ -58,20 +58,23 @@ async def find_authority_claims(
     # The record is known to its author, and to peers that have acknowledged all events.
     informed_controllers = {replica.config.controller.id, winner.origin.controller}
     informed_controllers.update(claim.controller for claim in claims)
-    informed_controllers.update(
-        peer.controller
-        for peer in peers
-        if peer.phase is SyncPhase.SYNCING and not (peer.debt is not None and peer.debt.events)
-    )
     if replica.freshness.is_stale:
         return claims
     with contextlib.suppress(LogError):
         for controller in await _read_former_masters_of_record(replica, domain):
-            if controller not in informed_controllers:
+            if controller not in informed_controllers and not _is_up_to_date(controller, peers()):
                 last_write = await _find_last_write(replica, domain, controller)
                 if last_write is not None and last_write[0] < term:
                     claims.append(_build_claim(controller, "FORMER", *last_write))
     return claims
+
+
+def _is_up_to_date(controller: str, peers: Iterable[PeerView]) -> bool:
+    return any(
+        peer.phase is SyncPhase.SYNCING and not (peer.debt is not None and peer.debt.events)
+        for peer in peers
+        if peer.controller == controller
+    )
 
 
 def _build_claim(

@@ -381,7 +381,8 @@ class EnrollmentMethods(_IssuerMethods[enrollment_pb2.Enrollment]):
         scope, after = DomainScope(self._replica, request), parse_page(request).after
         is_pending_only = set(request.stages) == {enrollment_pb2.ENROLLMENT_STAGE_PENDING}
         undecided = self._get_index().list_undecided() if is_pending_only else None
-        for prefix, domain in sorted((self.kind.name(each, ""), each) for each in scope.domains()):
+        domains = scope.domains() if undecided is None else undecided.keys() & scope.domains()
+        for prefix, domain in sorted((self.kind.name(each, ""), each) for each in domains):
             if prefix < after[: len(prefix)] or scope.hides(domain):
                 continue
             subjects: Iterable[str] = (

@@ -84,9 +84,7 @@ class ControllerService(ServicePart):
         self, request: controller_pb2.GetSiteRequest, caller: Caller
     ) -> controller_pb2.GetSiteResponse:
         """Returns this controller's position in the domain tree."""
-        return describe_site(
-            self._replica, self._replica.authorizer.build_visibility_predicate(caller)
-        )
+        return describe_site(self._replica, self._replica.authorizer.list_visible_roots(caller))
 
     async def get_status(
         self, request: controller_pb2.GetStatusRequest, caller: Caller

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from controller.auth.authorizer import DomainVisibility
+from collections.abc import Sequence
+
 from controller.fleet.state_view import set_time
 from controller.fleet.twin.domain import is_known_domain
 from controller.replica.node_rules import get_current_freshness
@@ -12,25 +13,20 @@ from federation.rules.authority import AutonomyPermission
 from souverix.v1 import controller_pb2
 
 
-def describe_site(replica: Replica, is_visible: DomainVisibility) -> controller_pb2.GetSiteResponse:
+def describe_site(replica: Replica, visible_roots: Sequence[str]) -> controller_pb2.GetSiteResponse:
     """Returns the caller's default domain and topmost visible domains. If the parent is unreachable, also reports this
-    controller's autonomy permissions.
+    controller's autonomy permissions. `visible_roots` is the result of `Authorizer.list_visible_roots`.
     """
     authority, own_domain = replica.state.authority, replica.config.controller.domain
-    visible_domains = {domain for domain in authority.records if is_visible(domain)}
-    top_domains = sorted(
-        domain
-        for domain in visible_domains
-        if authority.records[domain].parent not in visible_domains
-        and is_known_domain(replica.state, domain)
-    )
+    top_domains = [domain for domain in visible_roots if is_known_domain(replica.state, domain)]
+    is_own_visible = any(authority.is_within(own_domain, root) for root in visible_roots)
     fallback_domain = min(
         top_domains, key=lambda domain: not authority.is_within(domain, own_domain), default=""
     )
     site = controller_pb2.GetSiteResponse(
         domain=own_domain,
         visible_domains=top_domains,
-        home_domain=own_domain if own_domain in visible_domains else fallback_domain,
+        home_domain=own_domain if is_own_visible else fallback_domain,
         recovery_mode=replica.is_recovering,
     )
     record = authority.records.get(own_domain)

@@ -26,6 +26,7 @@ import sys
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import filterfalse
 from typing import NamedTuple, Protocol
 
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -39,7 +40,6 @@ from controller.fleet.twin.hops import (
     Hop,
     get_manual_allowance_ms,
     get_recorded_down_since_ms,
-    hops_between,
     is_continuous_link,
     is_manual,
     parse_link_schedule,
@@ -47,6 +47,7 @@ from controller.fleet.twin.hops import (
 )
 from controller.fleet.twin.limit_acks import LimitAcks
 from controller.fleet.twin.progress import find_last_write_ms, is_revoked
+from controller.fleet.twin.routes import Routes
 from federation.events.aspects import EXISTENCE
 from federation.events.identifiers import Lane
 from federation.state.data_policy import BLOBS, OBSERVATIONS, restricting_domain
@@ -120,6 +121,7 @@ class Freshness:
         leader_since_ms: On a standby, since when a leader is known to have been recording link failures.
         get_bundle_history: Returns this replica's record of the bundles exchanged with a peer, if any.
         limit_acks: A reader for `state` whose cache outlives the request, if available.
+        routes: The routes in `state`, if they are cached between requests.
     """
 
     def __init__(
@@ -136,9 +138,9 @@ class Freshness:
         leader_since_ms: int | None = None,
         get_bundle_history: Callable[[str], bundle_pb2.LedgerPeer | None] = lambda _: None,
         limit_acks: LimitAcks | None = None,
+        routes: Routes | None = None,
     ) -> None:
         self._limit_acks = limit_acks or LimitAcks(historical_state or state)
-        self._awaits_limit_ack: dict[str, bool] = {}
         self._get_bundle_history = get_bundle_history
         self._historical_state = historical_state
         self._is_log_stale = is_log_stale
@@ -148,9 +150,13 @@ class Freshness:
         self.known_ms = now_ms - log_age_ms
         self._live_view = live_view
         self._stale_since_ms: dict[str, int | None] = {}
+        self._reachable: set[str] = set()
         self._schedules: dict[str, Sequence[Schedule]] = {}
         self._air_gaps: dict[str, AirGap | None] = {}
-        self._routes: dict[str, list[Hop]] = {}
+        self._routes = Routes(state, own_domain) if routes is None else routes
+        #: By peer and route length: whether the first link vouches for the rest of the route.
+        self._trusted_peers: dict[tuple[str, int], bool] = {}
+        self._known_until_ms: dict[tuple[str, float], int] = {}
         self._state = state
         self.own_domain = own_domain
         self.now_ms = now_ms
@@ -182,6 +188,11 @@ class Freshness:
         if not domain_ids:
             return None
         for domain in self._select_possibly_stale(domain_ids):
+            if (
+                self._get_stale_since_ms(domain) is None
+                and self._get_synced_ms(domain) >= oldest_ms
+            ):
+                continue  # The domain's events could only show a later time.
             as_of_ms = self.as_of_ms(domain)
             if as_of_ms is None:
                 return None
@@ -202,25 +213,27 @@ class Freshness:
 
     def unreachable_domains(self, domains: Sequence[str]) -> dict[str, int]:
         """Maps each unreachable domain in `domains` to the time at which it became unreachable."""
-        unreachable = {}
-        for domain in self._select_possibly_stale(domains):
-            since_ms = self.unreachable_since_ms(domain)
-            if since_ms is not None:
-                unreachable[domain] = since_ms
-        return unreachable
+        return {
+            domain: since_ms
+            for domain in self._select_possibly_stale(self.exclude_reachable(domains))
+            if (since_ms := self.unreachable_since_ms(domain)) is not None
+        }
+
+    def exclude_reachable(self, domains: Iterable[str]) -> list[str]:
+        """Returns `domains` without the remote domains that this instance has already found to be reachable."""
+        return list(filterfalse(self._reachable.__contains__, domains))
 
     def awaits_limit_ack(self, domain: str) -> bool:
         """Returns whether a domain's controller is reachable, but has not acknowledged the domain's value limits."""
-        if domain not in self._awaits_limit_ack:
-            self._awaits_limit_ack[domain] = (
-                self._limit_acks.is_awaited(domain, self._state.controller)
-                and self.unreachable_since_ms(domain) is None
-            )
-        return self._awaits_limit_ack[domain]
+        return (
+            self._limit_acks.is_awaited(domain, self._state.controller)
+            and self.unreachable_since_ms(domain) is None
+        )
 
     def unacknowledged_domains(self, domains: Sequence[str]) -> list[str]:
         """Returns the domains in `domains` for which `awaits_limit_ack` is true."""
-        return list(filter(self.awaits_limit_ack, self._select_possibly_stale(domains)))
+        candidates = self._select_possibly_stale(self._limit_acks.exclude_acknowledged(domains))
+        return list(filter(self.awaits_limit_ack, candidates))
 
     def unexpectedly_unreachable(self, domains: Sequence[str]) -> list[str]:
         """Returns the unreachable domains, excluding those that only wait for a scheduled sync or a bundle."""
@@ -428,6 +441,9 @@ class Freshness:
         return self._stale_since_ms[domain]
 
     def _compute_stale_since_ms(self, domain: str) -> int | None:
+        if self._is_route_intact(domain):
+            self._reachable.add(domain)
+            return None
         since_times_ms = [self.known_ms] if self._is_log_stale else []
         if self.explain_stall(domain):
             since_times_ms.append(self._get_last_report_ms(self._serving_controller(domain)))
@@ -442,6 +458,27 @@ class Freshness:
         if hops and not since_times_ms and self._may_predate_outage(hops[0]):
             return self._get_last_write_ms(hops[-1].far)
         return min(since_times_ms, default=None)
+
+    def _is_route_intact(self, domain: str) -> bool:
+        """Returns whether a downstream domain is certainly reachable, without reading any of its records.
+
+        This is a shortcut for the common case. It may return False for a reachable domain, but never the reverse.
+        """
+        _, hops, intact_since_ms = self._routes[domain]
+        if intact_since_ms is None or self._is_log_stale or self._historical_state is not None:
+            return False
+        if self._blocked_reporters and self.explain_stall(domain):
+            return False
+        if (
+            intact_since_ms
+            and intact_since_ms > self.now_ms - self._report_delay_s(len(hops) - 2) * 1000
+        ):
+            return False
+        key = hops[0].far, len(hops)
+        if key not in self._trusted_peers:
+            is_up = self.get_link_down_since_ms(hops[0], hops[1:]) is None
+            self._trusted_peers[key] = is_up and not self._may_predate_outage(hops[0])
+        return self._trusted_peers[key]
 
     def _may_predate_outage(self, hop: Hop) -> bool:
         """Returns whether a standby's "up" record of a direct link may be left over from an outage or a backup.
@@ -535,8 +572,22 @@ class Freshness:
         """Returns the time up to which the next hop towards a controller has delivered all events, or 0 if it never
         has.
         """
-        known_s = live_view.reach.known_until_s(controller, report_delay_s)
-        return min(self.wall_ms(known_s), self.known_ms) if known_s is not None else 0
+        key = controller, report_delay_s
+        if key not in self._known_until_ms:
+            known_s = live_view.reach.known_until_s(controller, report_delay_s)
+            self._known_until_ms[key] = (
+                0 if known_s is None else min(self.wall_ms(known_s), self.known_ms)
+            )
+        return self._known_until_ms[key]
+
+    def _get_synced_ms(self, domain: str) -> int:
+        """Returns the time up to which the live session shows a reachable domain's data to be complete, or 0."""
+        hops = self._routes[domain].hops
+        if self._live_view is None or self._historical_state is not None or not hops:
+            return 0
+        return self._get_known_until_ms(
+            self._live_view, hops[0].far, self._report_delay_s(len(hops) - 1)
+        )
 
     def _report_delay_s(self, hop_count: int) -> float:
         """Returns how long it can take to learn that a link `hop_count` hops further along the route has failed."""
@@ -544,14 +595,8 @@ class Freshness:
             return hop_count * (AUTONOMOUS_AFTER_S + PROPAGATION_DELAY_S)
         return hop_count * (self._live_view.table.default.autonomous_after_s + PROPAGATION_DELAY_S)
 
-    def _hops_to(self, domain: str) -> list[Hop]:
-        """Returns the hops to a domain's controller. If the route is unknown, a single direct hop is assumed."""
-        controller = self._serving_controller(domain)
-        if controller in ("", self._state.controller):
-            return []
-        if domain not in self._routes:
-            self._routes[domain] = hops_between(self._state.authority, self.own_domain, domain)
-        return self._routes[domain] or [Hop(self._state.controller, controller, domain)]
+    def _hops_to(self, domain: str) -> Sequence[Hop]:
+        return self._routes[domain].hops
 
     def _compute_as_of_ms(self, domain: str) -> int | None:
         controller = self._serving_controller(domain)
@@ -559,40 +604,32 @@ class Freshness:
             return stale_since_ms or None
         if domain == self.own_domain or controller == self._state.controller:
             return self.known_ms
-        hops = self._hops_to(domain)
-        report_delay_s = self._report_delay_s(len(hops) - 1)
-        as_of_ms = self._get_last_write_ms(controller)
         if self._historical_state is not None:
             # A later event shows that the links, which were recorded as up, really were.
             as_of_ms = min(find_last_write_ms(self._state, controller, sys.maxsize), self.now_ms)
-        elif self._live_view is not None and hops:
-            known_ms = self._get_known_until_ms(self._live_view, hops[0].far, report_delay_s)
-            as_of_ms = max(as_of_ms, known_ms)
+        else:
+            as_of_ms = max(self._get_last_write_ms(controller), self._get_synced_ms(domain))
         return as_of_ms or None
 
     def _select_possibly_stale(self, domains: Sequence[str]) -> Sequence[str]:
         """Returns the domains whose data can be out of date. Normally, these are remote and not retired."""
-        if self._is_log_stale:
+        if self._is_log_stale or not domains:
             return domains
         local_domains = self._state.authority.find_domains_represented_by(self._state.controller)
         if self.explain_stall(self.own_domain):
             local_domains = frozenset()
         if local_domains.issuperset(domains):
             return []
+        retired, state_view = self._state.authority.retired, self._historical_state or self._state
         return [
             domain
             for domain in domains
             if domain not in local_domains
-            and not is_retired(self._historical_state or self._state, domain)
+            and not (domain in retired and is_retired(state_view, domain))
         ]
 
     def _serving_controller(self, domain: str) -> str:
-        """Returns the controller that serves a domain: the domain's own controller, or else its nearest ancestor's."""
-        controllers = self._state.authority.controllers_on_path(domain)
-        if controllers:
-            return controllers[0]
-        record = self._state.authority.records.get(domain)
-        return record.master_of_record if record is not None else ""
+        return self._routes[domain].controller
 
     def _get_last_write_ms(self, controller: str) -> int:
         """Returns the time up to which a controller's events have arrived, or 0 if none has."""

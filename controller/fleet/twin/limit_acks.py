@@ -7,6 +7,8 @@ That event is in the same stream as the reports, so no peer applies it before th
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from itertools import filterfalse
 from typing import Final
 
 from controller.fleet.domain_rules import path_to
@@ -35,16 +37,29 @@ def may_change_limits(applied: AppliedCommit) -> bool:
 
 
 class LimitAcks:
-    """Compares value limits with their acknowledgements. Call `invalidate` after a commit that `may_change_limits`."""
+    """Compares value limits with their acknowledgements. A long-lived instance needs `on_commit`."""
 
     def __init__(self, state_view: StateView) -> None:
         self._state_view = state_view
         #: By the domain that declares the limits, so that a policy is read once however many domains inherit it.
         self._digests: dict[str, bytes] = {}
+        #: The domains that `is_awaited` has found to have no unacknowledged limits.
+        self._acknowledged: set[str] = set()
 
     def invalidate(self) -> None:
         """Clears the cached limits."""
         self._digests.clear()
+        self._acknowledged.clear()
+
+    def on_commit(self, applied: AppliedCommit) -> None:
+        """Drops the cached results that a commit can have changed."""
+        if may_change_limits(applied):
+            self.invalidate()
+        self._acknowledged.difference_update(key.domain for key in applied.select_keys(LIMIT_ACK))
+
+    def exclude_acknowledged(self, domains: Iterable[str]) -> list[str]:
+        """Returns `domains` without those that are already known to have no unacknowledged limits."""
+        return list(filterfalse(self._acknowledged.__contains__, domains))
 
     def find_holder(self, domain: str) -> str | None:
         """Returns the controller that holds back a domain's gauges, or None if the root serves the domain."""
@@ -67,7 +82,10 @@ class LimitAcks:
 
     def is_awaited(self, domain: str, reader: str) -> bool:
         """Returns whether the controller `reader` may lack gauges that violate a domain's limits."""
-        if self.find_holder(domain) in (None, reader):
+        if domain in self._acknowledged or self.find_holder(domain) in (None, reader):
             return False
         digest = self.compute_digest(domain)
-        return bool(digest) and digest != self.read_acknowledged(domain)
+        if digest and digest != self.read_acknowledged(domain):
+            return True
+        self._acknowledged.add(domain)
+        return False

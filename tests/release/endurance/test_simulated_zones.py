@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tools.benchmarks.growth import storm
+from tools.benchmarks.growth import overview, storm
 from tools.benchmarks.growth.million import costs, synced
 
 
@@ -10,6 +10,12 @@ def test_simulated_zones_reconnect_deliver_reports_and_receive_a_policy() -> Non
     figures = dict(storm.measure(zones=3, duration_s=0.1))
 
     assert figures["storm_zones_reached"] == 3
+
+
+def test_the_overview_part_loads_the_page_in_both_layouts() -> None:
+    figures = dict(overview.measure(zones=[4], nodes_per_zone=1, loads=1))
+
+    assert figures.keys() >= {"overview_flat_ratio", "overview_regions_ratio"}
 
 
 def test_the_million_part_measures_every_figure_with_a_small_fleet() -> None:

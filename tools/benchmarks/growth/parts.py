@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 
 from souverix.client import ApiError
-from tools.benchmarks.growth import commands, disk, history, stalls, storm, width
+from tools.benchmarks.growth import commands, disk, history, overview, stalls, storm, width
 from tools.benchmarks.growth.common import Figures
 from tools.benchmarks.growth.million import costs, synced
 from tools.benchmarks.report import rounded, say
@@ -22,6 +22,7 @@ PARTS: dict[str, Callable[..., Figures]] = {
     "disk": disk.measure,
     "stalls": stalls.measure,
     "storm": storm.measure,
+    "overview": overview.measure,
     "million": costs.measure,
     "million-synced": synced.measure,
 }

@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 
 from controller.app import FEATURES
-from controller.auth.authorizer import is_always_visible
 from controller.features.peers.site import describe_site
 from controller.fleet.state_view import timestamp
 from controller.pki.signing import Ed25519Signer
@@ -214,7 +213,7 @@ async def test_each_flag_alone_allows_its_operations(pair: Pair) -> None:
 
 async def test_site_reports_its_current_autonomy(pair: Pair) -> None:
     await pair.declare(POLICIES)
-    told = describe_site(pair.here.replica, is_always_visible).autonomy
+    told = describe_site(pair.here.replica, visible_roots=[]).autonomy
     assert (told.can_modify_policies, told.can_deploy_versions) == (True, False)
 
 

@@ -68,6 +68,15 @@ class ConsoleProbe:
 @contextmanager
 def probe_console(deployment: Deployment) -> Iterator[ConsoleProbe]:
     """Starts a console for the root's replicas, and loads its pages every `PAUSE_S` until the block ends."""
+    with open_console(deployment) as browser:
+        probe = ConsoleProbe(browser)
+        with repeat_in_background(probe.load_pages, PAUSE_S):
+            yield probe
+
+
+@contextmanager
+def open_console(deployment: Deployment) -> Iterator[httpx.Client]:
+    """Starts a console for the root's replicas as the program "console", and provides a signed-in client."""
     context = deployment.context(ROOT)
     cli = [sys.executable, "-P", "-m", "souverix.cli.main"]
     log = deployment.start_program(
@@ -84,7 +93,4 @@ def probe_console(deployment: Deployment) -> Iterator[ConsoleProbe]:
         ) as browser,
     ):
         browser.get(url).raise_for_status()
-        probe = ConsoleProbe(browser)
-
-        with repeat_in_background(probe.load_pages, PAUSE_S):
-            yield probe
+        yield browser

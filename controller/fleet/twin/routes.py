@@ -1,0 +1,76 @@
+"""Caches what the committed state says about the route to each domain's controller.
+
+A summary of a thousand zones needs the reachability of each one. Reading their link records for every request would
+dominate its cost, although the records rarely change. Nothing that depends on the time or on a sync session is cached,
+so the cache never delays a status.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from controller.fleet.state_view import arrived_ms
+from controller.fleet.twin.hops import Hop, get_link_key, hops_between, recorded_link
+from controller.fleet.twin.progress import is_revoked
+from federation.events.aspects import ADMISSION, PEER_LINK, STREAM_SEALED
+from federation.state.applied import AppliedCommit
+from federation.state.state import FederationState
+from souverix.internal.v1 import facts_pb2
+
+
+class Route(NamedTuple):
+    """The way from this controller to the controller that serves a domain."""
+
+    #: The domain's own controller, or else its nearest ancestor's. Empty if unknown.
+    controller: str
+    #: The links, nearest first. Empty for a local domain. If the route is unknown, a single direct hop is assumed.
+    hops: tuple[Hop, ...] = ()
+    #: Since when all links after the first are recorded as up, in milliseconds since the epoch. None if one is not, if
+    #: a controller on the route was revoked, or if the route does not lead downstream.
+    intact_since_ms: int | None = None
+
+
+class Routes(dict[str, Route]):
+    """The routes by domain, computed on first use. Call `on_commit` after each commit."""
+
+    def __init__(self, state: FederationState, own_domain: str) -> None:
+        super().__init__()
+        self._state, self._own_domain = state, own_domain
+
+    def __missing__(self, domain: str) -> Route:
+        route = self._find_route(domain)
+        if domain in self._state.authority.records:
+            self[domain] = route
+        return route
+
+    def on_commit(self, applied: AppliedCommit) -> None:
+        """Drops the routes that a commit can have changed."""
+        if applied.authority_changed or applied.select_keys(ADMISSION, STREAM_SEALED):
+            self.clear()
+        for key in applied.select_keys(PEER_LINK):
+            for domain in self._state.authority.list_subtree(key.domain):
+                self.pop(domain, None)
+
+    def _find_route(self, domain: str) -> Route:
+        table, own_controller = self._state.authority, self._state.controller
+        record = table.records.get(domain)
+        fallback = record.master_of_record if record is not None else ""
+        controller = next(iter(table.controllers_on_path(domain)), fallback)
+        if controller in ("", own_controller):
+            return Route(controller)
+        hops = tuple(hops_between(table, self._own_domain, domain))
+        if hops and table.is_within(domain, self._own_domain):
+            return Route(controller, hops, self._find_intact_since_ms(hops))
+        return Route(controller, hops or (Hop(own_controller, controller, domain),))
+
+    def _find_intact_since_ms(self, hops: tuple[Hop, ...]) -> int | None:
+        state, since_ms = self._state, 0
+        if any(is_revoked(state, hop.far) for hop in hops):
+            return None
+        for hop in hops[1:]:
+            key = get_link_key(hop)
+            write = state.winner(key)
+            if write is None or recorded_link(state, hop).state != facts_pb2.PEER_LINK_STATE_UP:
+                return None
+            since_ms = max(since_ms, arrived_ms(state, key, write) or 0)
+        return since_ms
