@@ -40,7 +40,6 @@ from souverix.console.navigation import (
 from souverix.console.pages import (
     attention,
     audit,
-    authority,
     charts,
     commands,
     comparison,
@@ -58,7 +57,6 @@ from souverix.console.pages import (
     software,
     vulnerabilities,
 )
-from souverix.console.pages.graph.page import show_graph
 from souverix.console.point_in_time import apply_point_in_time, live_view_url
 from souverix.console.view import PageLoader, PageView, with_index_lag
 from souverix.formatting import (
@@ -83,12 +81,10 @@ PAGES: Mapping[str, PageLoader] = {
     "/": domains.show_domain,
     "/domains/{domain}": domains.show_domain,
     "/domains/{domain}/nodes": nodes.list_nodes,
-    "/domains/{domain}/authority": authority.show_authority,
     "/domains/{domain}/attention": attention.list_items,
     "/domains/{domain}/conflicts": conflicts.list_conflicts,
     "/domains/{domain}/audit": audit.list_entries,
     "/domains/{domain}/outages": outages.show_outages,
-    "/domains/{domain}/graph": show_graph,
     "/domains/{domain}/software": software.find_package,
     "/domains/{domain}/vulnerabilities": vulnerabilities.list_vulnerabilities,
     "/domains/{domain}/vulnerabilities/{id}": software.show_vulnerability,
@@ -115,7 +111,6 @@ POINT_IN_TIME_PAGES = {
     "/domains/{domain}/nodes",
     "/domains/{domain}/attention",
     "/domains/{domain}/conflicts",
-    "/domains/{domain}/graph",
     "/nodes/{node}",
     "/find",
 }

@@ -8,7 +8,7 @@ STATIC = Path(__file__).parent / "static"
 
 #: The menu groups. Each maps a path, relative to the domain's URL, to a title.
 MENU = (
-    {"": "Overview", "/nodes": "Nodes", "/graph": "Graph", "/attention": "Attention"},
+    {"": "Overview", "/nodes": "Nodes", "/attention": "Attention"},
     {
         "/rollouts": "Rollouts",
         "/policies": "Policies",
@@ -18,19 +18,28 @@ MENU = (
     },
     {
         "/conflicts": "Conflicts",
-        "/authority": "Authority",
         "/outages": "Outages",
         "/bundles": "Bundles",
     },
     {"/audit": "Audit log", "/role-bindings": "Access", "/more": "More"},
 )
 
-#: Style sheets by name. A page inlines "console" and the sheet named after its template, which avoids render-blocking
-#: requests.
+#: The query parameters that the time picker keeps.
+VIEW_PARAMETERS = (
+    *("filter", "by", "state", "q"),
+    *("selected", "expanded", "collapsed", "colour", "outline", "boundary"),
+)
+
+#: Style sheets by name. Pages inline them, which avoids render-blocking requests.
 STYLES = {path.stem: path.read_text("utf-8") for path in sorted(STATIC.glob("*.css"))}
 
-#: Script names. A page loads "console" and the script named after its template.
+#: Script names.
 SCRIPTS = {path.stem for path in STATIC.glob("*.js")}
+
+
+def list_assets(template: str) -> tuple[str, ...]:
+    """Returns the names of a page's style sheets and scripts. Not every name has both."""
+    return ("console", template, "graph") if template == "domain" else ("console", template)
 
 
 def menu_entry(path: str) -> str:

@@ -113,14 +113,14 @@ def test_last_known_values_are_labelled_and_not_counted_as_live(
         "Air-gapped. Last bundle written 1m ago: 1 of 2 nodes healthy. No changes waiting." in page
     )
     assert "healthy at last sync 1" in page
-    for path in ("", "domains/island", "domains/island/authority", "nodes/pump-1"):
+    for path in ("", "domains/island", "?selected=domains/island", "nodes/pump-1"):
         assert 'class="alert"' not in console_page(fleet, f"/{path}").text
         assert "air-gapped" in page_text(fleet, f"/{path}").lower()
     assert "No unplanned outages" in page_text(fleet, "/domains/global/outages")
     outages_page = page_text(fleet, "/domains/island/outages")
     assert "This is not an outage" in outages_page
     assert "outage is ongoing" not in outages_page
-    assert "air-gapped" in page_text(fleet, "/domains/global/graph")
+    assert "manual air-gapped lag" in page_text(fleet, "/domains/global")
     assert "air-gapped" in page_text(fleet, "/domains/global/policies")
 
 

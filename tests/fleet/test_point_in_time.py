@@ -63,8 +63,8 @@ def test_a_partition_and_its_conflict_can_be_inspected_afterwards(fleet: Fleet) 
     assert attention("--as-of", after) == {"CONFLICT_OPEN"}
     assert get("conflicts", "--open", "--as-of", after) == [conflict]
     for timestamp, link in ((during, "down"), (after, "healthy")):
-        graph = console_page(fleet, f"/domains/global/graph?at={timestamp}").text
-        assert re.findall(r'"line is-([a-z]+) sync"', graph) == [link]
+        graph = console_page(fleet, f"/domains/global?at={timestamp}").text
+        assert re.findall(r'"edge sync is-([a-z]+)"', graph) == [link]
 
 
 def test_console_suggests_subdomains_when_a_historical_query_is_too_large(

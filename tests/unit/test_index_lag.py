@@ -104,9 +104,7 @@ async def test_client_warns_once(root: Controller) -> None:
     assert "changes to 1 node are not included yet" in note
 
 
-@pytest.mark.parametrize(
-    "page", ["", "/nodes", "/graph", "/software?purl=openssl", "/vulnerabilities"]
-)
+@pytest.mark.parametrize("page", ["", "/nodes", "/software?purl=openssl", "/vulnerabilities"])
 async def test_console_page_shows_a_notice(root: Controller, page: str) -> None:
     path, _, query = f"/domains/{ROOT}{page}".partition("?")
     scope = {"type": "http", "path": path, "query_string": query.encode(), "headers": []}

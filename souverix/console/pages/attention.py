@@ -41,9 +41,9 @@ class NextStepLink(NamedTuple):
 
 
 _NODE = NextStepLink("View node", "/nodes/{id}")
-_AUTHORITY = NextStepLink("View authority", "authority")
+_AUTHORITY = NextStepLink("View authority", "/domains/{domain}?selected=domains/{domain}")
 _AUDIT = NextStepLink("View audit log", "audit")
-_CONTROLLERS = NextStepLink("View controllers", "graph")
+_CONTROLLERS = NextStepLink("View controllers", "/domains/{domain}")
 _REVISIONS = NextStepLink("View revisions", "rollouts/{id}")
 _POLICIES = NextStepLink("View policies", "policies")
 _REPLICAS = NextStepLink("View replicas", "/replicas")
@@ -80,7 +80,7 @@ NEXT_STEPS = {
     "feed stale": NextStepLink("View feeds", "vulnerabilities"),
     "stray agent": NextStepLink("View nodes", "nodes"),
     "name collision": NextStepLink("View nodes", "nodes"),
-    "controller disconnected": NextStepLink("View sync link", "graph"),
+    "controller disconnected": NextStepLink("View sync link", "/domains/{domain}"),
     "events dropped": NextStepLink("View dropped events", "audit?reason=EVENTS_DROPPED"),
     "OIDC audience shared": _CONTROLLERS,
     "revoked user writes": _AUDIT,
@@ -221,7 +221,9 @@ def next_step_link(item: attention_pb2.AttentionItem, return_url: str) -> NextSt
         step = NextStepLink("View domains", f"/domains/{item.domain}")
     elif kind == "revoked caller" and item.next_step.startswith("souverixctl get audit"):
         step = _AUDIT
-    url = step.url.format(id=quote(short_name(item.resource)), back=quote(return_url))
+    url = step.url.format(
+        domain=item.domain, id=quote(short_name(item.resource)), back=quote(return_url)
+    )
     return NextStepLink(step.text, url if url.startswith("/") else domain_url + url)
 
 

@@ -1,36 +1,32 @@
-"""The authority page, which shows a domain's master-of-record, and the authority transfer forms."""
+"""The authority details of the domain that is selected in the graph, and the authority transfer forms."""
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from souverix.client import AsyncClient, BadInput
 from souverix.console.forms.action import FormAction, FormOutcome, Panel, get_denial_reason
 from souverix.console.forms.effects import poll_until
-from souverix.console.lists import Columns, paginate
-from souverix.console.view import PageView
-from souverix.v1 import domain_pb2
-
-_COLUMNS: Columns = {
-    "Domain": lambda domain: domain.id,
-    "Master-of-record": lambda domain: domain.authority.record.master_of_record,
-    "Pending master-of-record": lambda domain: domain.authority.record.next_master,
-    "Unreachable since": lambda domain: domain.unreachable_since_time,
-}
+from souverix.v1 import authority_pb2, domain_pb2
 
 
-async def show_authority(
-    client: AsyncClient, path: Mapping[str, str], query: Mapping[str, str]
-) -> PageView:
-    """Shows the master-of-record of a domain and its children, and the controllers that could take over."""
-    name = path["domain"]
-    domain_reply, list_reply = await asyncio.gather(
-        client.call(
-            domain_pb2.GetDomainRequest(name=f"domains/{name}", view=domain_pb2.DOMAIN_VIEW_SUMMARY)
-        ),
-        client.fetch_all(domain_pb2.ListDomainsRequest(domain=name)),
+class AuthorityDetails(NamedTuple):
+    """The claims to a domain's authority, and the transfers that the user can start."""
+
+    claims: Sequence[authority_pb2.AuthorityClaim]
+    #: The IDs of the other controllers that could become the master-of-record.
+    candidates: Sequence[str]
+    #: Why the user cannot transfer the authority, or empty if they can.
+    blocker: str
+
+
+async def load_authority(client: AsyncClient, domain_id: str) -> AuthorityDetails:
+    """Loads a domain's current authority details."""
+    domain_reply = await client.call(
+        domain_pb2.GetDomainRequest(
+            name=f"domains/{domain_id}", view=domain_pb2.DOMAIN_VIEW_SUMMARY
+        )
     )
     domain = domain_reply.domain
     ancestors = [
@@ -40,20 +36,12 @@ async def show_authority(
     ]
     # Only the controller of the domain or of an ancestor can become its master-of-record.
     controllers = (candidate.authority.record.controller for candidate in (domain, *ancestors))
-    children = sorted(
-        (child for child in list_reply.domains if child.id != name),
-        key=lambda subdomain: (
-            not subdomain.authority.record.next_master,
-            not subdomain.unreachable_since_time.seconds,
-        ),
+    excluded = ("", domain.authority.record.master_of_record)
+    return AuthorityDetails(
+        domain.authority.claims,
+        [controller for controller in dict.fromkeys(controllers) if controller not in excluded],
+        await _get_transfer_blocker(client, domain, ancestors),
     )
-    values = {
-        "domain": domain,
-        "controllers": dict.fromkeys(filter(None, controllers)),
-        "blocker": await _get_transfer_blocker(client, domain, ancestors),
-        "children": paginate(children, query, _COLUMNS),
-    }
-    return PageView("authority", "Authority", values, domain.id)
 
 
 async def _get_transfer_blocker(

@@ -23,14 +23,20 @@ MIN_WIDTH = 4
 def draw_mode_bar(counts: Iterable[ModeCount]) -> Markup:
     """Draws a stacked bar of node counts by connectivity mode, with the percentages in its accessible label."""
     by_mode: dict[int, int] = {entry.mode: entry.node_count for entry in counts if entry.node_count}
-    mode_counts = [(mode, by_mode[mode]) for mode in MODES if mode in by_mode]
-    total = sum(by_mode.values())
-    text = ", ".join(
-        f"{MODES[mode].label} {format_percent(count, total)}" for mode, count in mode_counts
+    return draw_share_bar(
+        [
+            (style.css_class, style.label, by_mode[mode])
+            for mode, style in MODES.items()
+            if mode in by_mode
+        ]
     )
-    return _draw_bar(
-        [(MODES[mode].css_class, count) for mode, count in mode_counts], text or "no nodes"
-    )
+
+
+def draw_share_bar(shares: Sequence[tuple[str, str, int]]) -> Markup:
+    """Draws a stacked bar from (CSS class, label, node count) triples."""
+    total = sum(count for *_, count in shares)
+    text = ", ".join(f"{label} {format_percent(count, total)}" for _, label, count in shares)
+    return _draw_bar([(css_class, count) for css_class, _, count in shares], text or "no nodes")
 
 
 def draw_progress_bar(done: int, failed: int, in_progress: int, total: int) -> Markup:

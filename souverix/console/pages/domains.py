@@ -11,6 +11,7 @@ from souverix.console.display import MODES, format_number, parse_time
 from souverix.console.forms.action import get_denial_reason
 from souverix.console.pages import heat_map
 from souverix.console.pages.attention import summarize_open_items
+from souverix.console.pages.graph.view import TEMPLATE_VALUES, load_graph
 from souverix.console.pages.lag import WINDOWS, load_lag
 from souverix.console.pages.rollouts import fetch_rollouts
 from souverix.console.view import PageView
@@ -42,11 +43,8 @@ async def show_domain(
             return PageView("empty", "No domain", {})
         # This user would see the controller's own domain if the controller knew it.
         return PageView("first-sync", "Waiting for the first sync", {"site": site})
-    request = domain_pb2.ListDomainsRequest(
-        domain=name, view=domain_pb2.DOMAIN_VIEW_SUMMARY, as_of_time=as_of_time, page_size=1
-    )
-    reply, subdomains, attention, rollouts, add_node_denial = await asyncio.gather(
-        client.call(request),
+    graph, subdomains, attention, rollouts, add_node_denial = await asyncio.gather(
+        load_graph(client, name, query),
         heat_map.list_domains(client, name, query),
         summarize_open_items(client, name, as_of_time),
         fetch_rollouts(client, name, MAX_ROLLOUTS_SHOWN)
@@ -54,15 +52,17 @@ async def show_domain(
         else asyncio.sleep(0),
         get_denial_reason(client, "EnrollmentService/CreateJoinToken", name),
     )
-    if not reply.domains:
+    if graph is None:
         return PageView("empty", name, {"as_of_time": as_of_time})
-    domain, lag = reply.domains[0], None
+    domain, lag = graph.tree.root.entry.domain, None
     if domain.controller_mode and as_of_time is None:
         lag = await load_lag(client, name, query.get("window", "day"))
     if subdomains.total is None and not query.get("below"):
         subdomains = replace(subdomains, total=domain.summary.subtree_domain_count + 1)
     counts: dict[int, domain_pb2.ModeCount] = {entry.mode: entry for entry in domain.summary.modes}
     values = {
+        **TEMPLATE_VALUES,
+        "graph": graph,
         "site": site,
         "domain": domain,
         "modes": [counts[mode] for mode in MODES if mode in counts],
@@ -74,7 +74,7 @@ async def show_domain(
         "attention": attention,
         "rollouts": rollouts,
         "may_add": not add_node_denial,
-        "is_counting": reply.read_model.pending_node_count > 0,
+        "is_counting": graph.reply.pending_node_count > 0,
         "lag": lag,
         "windows": WINDOWS,
     }

@@ -12,16 +12,19 @@ function addLocalTimeTooltips(root) {
   }
 }
 
-// The fallback for builds without htmx. Replaces all content, but preserves open sections and the graph's scroll
-// position.
+// The fallback for builds without htmx. Replaces all content, but preserves open sections, the keyboard focus and the
+// graph's scroll positions.
 function replaceContent(page, text) {
   const sections = () => [...page.querySelectorAll("details")];
   const title = (section) => section.querySelector("summary")?.textContent;
   const wasOpen = new Map(sections().map((section) => [title(section), section.open]));
-  const {scrollLeft, scrollTop} = page.querySelector("#canvas") ?? {};
+  const scrollers = () => [...page.querySelectorAll("#canvas, .side, #selection")];
+  const positions = scrollers().map(({scrollLeft, scrollTop}) => ({left: scrollLeft, top: scrollTop}));
+  const focused = document.activeElement.id;
   page.innerHTML = text;
   for (const section of sections()) section.open = wasOpen.get(title(section)) ?? section.open;
-  page.querySelector("#canvas")?.scrollTo(scrollLeft, scrollTop);
+  scrollers().forEach((scroller, index) => scroller.scrollTo(positions[index]));
+  if (focused) document.getElementById(focused)?.focus({preventScroll: true});
 }
 
 // Polls instead of streaming, because all tabs in a browser share six connections per host.

@@ -161,7 +161,7 @@ def test_unauthorized_user_sees_why_an_action_is_unavailable(running: Running) -
     assert missing in running.guest.ask("quarantine", name=f"nodes/{FIRST}")
     assert missing in running.guest.do("quarantine", name=f"nodes/{FIRST}")
     assert "quarantined" not in running.operator.read(f"/nodes/{FIRST}")
-    assert "Only an administrator" in running.guest.read(f"/domains/{ZONE}/authority")
+    assert "Only an administrator" in running.guest.read(f"/domains/{ZONE}?selected=domains/{ZONE}")
 
 
 def test_approval_applies_only_to_the_displayed_content(running: Running) -> None:
@@ -173,7 +173,7 @@ def test_approval_applies_only_to_the_displayed_content(running: Running) -> Non
 
 
 def test_domain_authority_is_transferred(running: Running) -> None:
-    page = f"/domains/{ZONE}/authority"
+    page = f"/domains/{ZONE}?selected=domains/{ZONE}"
     assert f"{ZONE}-control is the master-of-record for {ZONE}" in running.operator.read(page)
     running.operator.do("transfer-authority", domain=ZONE, to=f"{TOP}-control")
     running.waits_for(page, f"{TOP}-control is the master-of-record for {ZONE}")

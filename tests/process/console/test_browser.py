@@ -42,7 +42,7 @@ def test_all_sections_are_visible_and_the_mobile_menu_works_without_javascript(
         context.set_default_timeout(DEADLINE_S * 1000)
         page = context.new_page()
         page.goto(stage.console())
-        for name in ("Health", "Drift by domain", "Needs attention", "Rollouts"):
+        for name in ("Health", "Fleet state", "Needs attention", "Rollouts"):
             box = page.get_by_role("heading", name=name, level=2).bounding_box()
             assert box is not None
             assert box["y"] < 700, name
@@ -53,36 +53,32 @@ def test_all_sections_are_visible_and_the_mobile_menu_works_without_javascript(
         link.wait_for()
 
 
-def test_zoom_and_scroll_position_survive_updates_and_collapsing(
-    stage: Stage, browser: Browser
+@pytest.mark.parametrize("has_htmx", [True, False])
+def test_graph_keeps_selection_focus_and_scroll_position(
+    stage: Stage, browser: Browser, has_htmx: bool
 ) -> None:
-    view = "[canvas.firstElementChild.getBoundingClientRect().width / canvas.firstElementChild.width.baseVal.value"
-    view += ", canvas.scrollLeft]"
     with opened(browser, stage.console()) as page:
-        page.goto(f"/domains/{TOP}/graph")
-        first_zoom, _ = page.evaluate(view)
-        page.locator("#canvas").press("+")
-        touch = page.context.new_cdp_session(page)
-        for kind, spread in (("Start", 40), ("Move", 70), ("Move", 140), ("End", 0)):
-            points = [{"x": 400 + side * spread, "y": 300} for side in (-1, 1) if spread]
-            touch.send("Input.dispatchTouchEvent", {"type": f"touch{kind}", "touchPoints": points})
-        zoom, left = page.evaluate(view)
-        assert zoom == pytest.approx(2.5 * first_zoom, rel=0.01)
-        page.mouse.move(500, 300)
-        page.mouse.down()
-        page.mouse.move(440, 300, steps=2)
-        page.mouse.up()
-        edge = f"{REGION}-n1 {REGION}-n3 --type control --id drawn"
-        stage.run(f"create relationship {edge}", REGION)
+        if not has_htmx:
+            page.route(
+                "**/htmx.min.js", lambda route: route.fulfill(content_type="text/javascript")
+            )
+        relay = page.locator("#canvas").get_by_role("link", name=RELAY)
+        relay.focus()
+        page.evaluate("scrollTo(0, 150)")
+        with page.expect_event("load"):
+            page.keyboard.press("Enter")
+        stage.run(f"create relationship {RELAY} {CRANE} --type control --id drawn", HARBOUR)
         try:
-            expect(page.locator(".key").first).to_contain_text("control")
-            assert page.evaluate(view) == pytest.approx([zoom, left + 60], rel=0.01)
+            expect(page.get_by_label("Traffic legend")).to_contain_text("control")
+            expect(relay).to_be_focused()
+            expect(relay).to_have_attribute("aria-current", "true")
+            assert page.evaluate("scrollY") == 150
         finally:
-            stage.run(f"delete relationship {REGION}/drawn", REGION)
+            stage.run(f"delete relationship {HARBOUR}/drawn", HARBOUR)
+        expect(page.get_by_label("Traffic legend")).not_to_contain_text("control")
         page.get_by_label(f"Collapse {HARBOUR}").press("Enter")
         expect(page.get_by_label(f"Expand {HARBOUR}")).to_be_focused()
-        expect(page.locator("#canvas")).not_to_contain_text(RELAY)
-        assert page.evaluate(view)[0] == pytest.approx(zoom, rel=0.01)
+        expect(relay).to_have_count(0)
 
 
 def test_actions_are_keyboard_accessible_without_javascript(browser: Browser, stage: Stage) -> None:
@@ -171,5 +167,5 @@ def test_eight_windows_load_and_stay_up_to_date(stage: Stage, browser: Browser) 
             context.new_page().goto(stage.console(HARBOUR_ADMIN))
         stage.run(f"create domain eighth --parent {HARBOUR}", HARBOUR)
         for page in context.pages:
-            page.get_by_role("link", name="eighth").wait_for()
+            page.get_by_role("link", name="eighth").first.wait_for()
         stage.run("delete domain eighth", HARBOUR)

@@ -219,7 +219,7 @@ def test_signing_out_ends_this_session_only(shared: Shared) -> None:
         left = there.post("/sign-out", data={"token": form_token(there.get("/"))})
         assert left.status_code == 403
         assert there.get("/").status_code == 403
-        wait_for_update(here, "/", "Authority in")
+        wait_for_update(here, "/", "Fleet state")
         here.post("/sign-out", data={"token": form_token(here.get("/"))})
         assert here.get("/live?page=/").status_code == 403
         assert here.get("/").status_code == 403

@@ -19,7 +19,7 @@ _VOID = {"br", "col", "hr", "img", "input", "link", "meta", "wbr"}
 _DATA = {"code", "pre", "q", "script", "style", "textarea"}
 
 #: Parameters whose values make another kind of page.
-_VIEWS = {"by", "state", "overlay", "chosen", "export"}
+_VIEWS = {"by", "state", "colour", "outline", "selected", "export"}
 
 #: Pages to which only a form leads.
 _ASKED = (
@@ -93,7 +93,7 @@ class Document(HTMLParser):
 def crawl(http: httpx.Client) -> Iterator[Document]:
     """Yields the pages that links lead to from the first screen.
 
-    It follows a link for a new path, or a new parameter of a path. Paths that differ only in numbers count as one.
+    It follows a link for a new path, or a new parameter of a path. Those that differ only in numbers count as one.
     """
     waiting = deque(("", http.base_url.join(each)) for each in ("/", *_ASKED))
     seen: set[tuple[str, str]] = set()
@@ -110,7 +110,9 @@ def crawl(http: httpx.Client) -> Iterator[Document]:
 
 def _traits(url: httpx.URL) -> set[tuple[str, str]]:
     path = re.sub(r"[0-9a-f]*\d[0-9a-f]*", "0", url.path)
-    names = (name + value * (name in _VIEWS) for name, value in url.params.items())
+    names = (
+        name + re.sub(r"\d+", "0", value) * (name in _VIEWS) for name, value in url.params.items()
+    )
     return {(path, name) for name in ("", *names)}
 
 

@@ -9,7 +9,7 @@ import json
 import math
 import pkgutil
 from collections.abc import Sequence
-from functools import reduce
+from functools import cache, reduce
 from importlib import import_module
 from operator import attrgetter
 from typing import Any
@@ -17,6 +17,7 @@ from urllib.parse import parse_qsl
 
 from souverix import v1
 from souverix.client import Client
+from souverix.console.display import enum_label
 from souverix.console.pages.node import DECLARED_ASPECTS, HISTORY_KINDS
 from souverix.v1 import artifact_pb2, node_pb2
 
@@ -37,6 +38,8 @@ class Figures:
 
     def __init__(self, client: Client) -> None:
         self._client = client
+        self._graph = cache(self._fetch_graph)
+        self.nodes = cache(self._count_nodes)
 
     def expected(self, key: str) -> float:
         """Returns a count, or a share in percent. Raises `AttributeError` or `TypeError` for an unknown key."""
@@ -55,7 +58,7 @@ class Figures:
         reply = self._ask(method, domain=domain, include_subtree=True, **fields)
         return list(getattr(reply, reply.DESCRIPTOR.fields[0].name))
 
-    def nodes(self, domain: str, filter: str = "") -> int:
+    def _count_nodes(self, domain: str, filter: str = "") -> int:
         return len(self._rows("ListNodes", domain, filter=filter))
 
     def share(self, domain: str, filter: str) -> float:
@@ -156,32 +159,67 @@ class Figures:
         report = self._ask("ExplainOutage", name=f"domains/{domain}")
         return getattr(report.consequences.backlog, field)
 
-    def _graph(self, domain: str, failing: str = "") -> Any:
+    def _fetch_graph(self, domain: str, view: str) -> Any:
+        query = dict(parse_qsl(view.removeprefix("?")))
+        outline = {key: query.get(key, "").split() for key in ("expanded", "collapsed")}
+        outline["revealed"] = query.get("selected", "").split()
+        policy = query.get("boundary") if query.get("outline") == "policy" else None
         return self._ask(
-            "GetGroupedGraph", domain=domain, include_subtree=True, failing_vertex=failing
+            "GetGroupedGraph",
+            domain=domain,
+            include_subtree=True,
+            outline=outline,
+            failing_vertex=query.get("selected"),
+            rollout=query.get("rollout"),
+            match_filter=policy and f"policies:{policy}",
         )
 
-    def group(self, domain: str, vertex: str, field: str = "", mode: str = "") -> Any:
-        group = next(each.group for each in self._graph(domain).vertices if each.name == vertex)
-        if mode:
-            return sum(each.node_count for each in group.modes if each.mode == int(mode))
-        if field == "node_count" and group.filter:
-            return self.nodes(domain, group.filter)
-        return getattr(group, field)
+    def graph(
+        self,
+        domain: str,
+        view: str,
+        vertex: str,
+        field: str = "",
+        shade: str = "",
+        colour: str = "",
+    ) -> Any:
+        reply = self._graph(domain, view)
+        found = next(each for each in reply.vertices if each.name == vertex)
+        if field == "matching_node_count":
+            return found.matching_node_count
+        if found.HasField("group"):
+            nodes = found.group
+            total = self.nodes(domain, nodes.filter) if nodes.filter else nodes.node_count
+        else:
+            entry = next(each for each in reply.entries if each.vertex == vertex)
+            nodes = entry.domain.summary if entry.domain.id else entry.group.summary
+            if field:
+                return attrgetter(field)(entry if "." in field else nodes)
+            total = self.nodes(entry.domain.id) if entry.domain.id else nodes.subtree_node_count
+        if not shade:
+            return total
+        colour = colour or dict(parse_qsl(view.removeprefix("?"))).get("colour", "connectivity")
+        counts = _count_shades(colour, nodes, found.rollout)
+        if shade == "other versions":
+            common = reply.entries[0].domain.summary.versions.values[:4]
+            return sum(counts.values()) - sum(counts.get(each.value, 0) for each in common)
+        if shade in ("unknown", "not in this rollout"):
+            return total - sum(counts.values())
+        return counts.get(shade, 0)
 
-    def edges(self, domain: str, start: str, end: str, type: str, state: str) -> int:
+    def edges(self, domain: str, view: str, start: str, end: str, type: str, state: str) -> int:
         return sum(
             each.edge_count
-            for edge in self._graph(domain).edges
+            for edge in self._graph(domain, view).edges
             if (getattr(edge, "from"), edge.to, edge.type) == (start, end, int(type))
             for each in edge.counts
             if each.state == int(state)
         )
 
-    def impact(self, domain: str, vertex: str, type: str, field: str, of: str = "") -> int:
+    def impact(self, domain: str, view: str, type: str, field: str, of: str = "") -> int:
         return sum(
             getattr(each, field)
-            for each in self._graph(domain, vertex).impacts
+            for each in self._graph(domain, view).impacts
             if each.edge_type == int(type) and of in ("", each.vertex)
         )
 
@@ -265,6 +303,30 @@ class Figures:
             if q.lower() in each.id
         }
         return len(names)
+
+
+def _count_shades(colour: str, nodes: Any, rollout: Any) -> dict[str, int]:
+    """Returns the known node counts of a graph vertex, by their label in the legend."""
+    if colour == "version":
+        return {each.value: each.node_count for each in nodes.versions.values}
+    if colour == "rollout":
+        return {
+            "updated": rollout.succeeded + rollout.unchanged,
+            "in progress": rollout.draining + rollout.updating + rollout.soaking,
+            "waiting": rollout.ready,
+            "held back": rollout.deferred
+            + rollout.blocked
+            + rollout.unapplied
+            + rollout.overridden,
+            "failed": rollout.failed + rollout.stuck + rollout.silent,
+        }
+    entries, field = {
+        "connectivity": (nodes.modes, "mode"),
+        "health": (nodes.healths, "health"),
+        "drift": (nodes.drift_states, "state"),
+    }[colour]
+    counts = {enum_label(each, field).replace("ok", "healthy"): each.node_count for each in entries}
+    return {label: count for label, count in counts.items() if label not in ("", "unknown")}
 
 
 def agrees(text: str, expected: float) -> bool:

@@ -20,7 +20,6 @@ from tests.process.console.stage import (
     MINE_ADMIN,
     NODE,
     RELAY,
-    TOP,
     Stage,
     staged,
 )
@@ -33,7 +32,7 @@ DOCS = Path(__file__).parents[3] / "docs" / "pictures"
 #: Who looks at which page, for each picture of the documentation.
 PICTURES = {
     "fleet": (ADMIN, "/"),
-    "graph": (ADMIN, f"/domains/{TOP}/graph?chosen=nodes/{RELAY}"),
+    "graph": (ADMIN, f"/?colour=drift&outline=policy&boundary=outdoor&selected=nodes/{RELAY}"),
     "site": (MINE_ADMIN, "/"),
     "node": (HARBOUR_ADMIN, f"/nodes/{NODE}"),
     "rollout": (HARBOUR_ADMIN, f"/domains/{HARBOUR}/jobs/recalibrate"),

@@ -100,7 +100,7 @@ def test_zone_sees_its_part_of_a_rollout_and_who_can_control_it(
     assert f"{REGION}-n1" not in share
     assert f"Return {zone} to the revision that it ran before" in share
     assert f"of {REGION} can transfer authority over {zone}" in person.read(
-        f"/domains/{zone}/authority"
+        f"/domains/{zone}?selected=domains/{zone}"
     )
 
 

@@ -277,7 +277,7 @@ def test_outage_report_can_be_viewed(job: Job, zone: Zone) -> None:
 
 
 def test_zone_explains_why_it_cannot_transfer_its_own_authority(job: Job) -> None:
-    job.open("Authority")
+    job.click(HARBOUR)
     job.sees(
         f"{HARBOUR}-control is the master-of-record for {HARBOUR}", f"administrator of {REGION}"
     )
@@ -291,7 +291,6 @@ def test_region_transfers_domain_authority(browser: Browser, zone: Zone) -> None
     def hand_over(receiver: str) -> None:
         with opened(browser, zone.stage.console(REGION_ADMIN)) as page:
             job = Job(page)
-            job.open("Authority")
             job.click(HARBOUR, f"Transfer to {receiver}")
             job.sees(receiver)
             job.field("Reason (for the audit log)").fill("works at the site")

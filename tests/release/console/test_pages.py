@@ -75,21 +75,19 @@ def test_connected_zone_with_an_unknown_backlog_is_not_shown_as_in_sync(stage: S
 def test_zone_administrator_sees_relay_failure_impact_but_no_sibling_zones(
     stage: Stage, at: str
 ) -> None:
-    text = stage.person(HARBOUR_ADMIN, at).read(f"/domains/{HARBOUR}/graph?chosen=nodes/{RELAY}")
+    text = stage.person(HARBOUR_ADMIN, at).read(f"/domains/{HARBOUR}?selected=nodes/{RELAY}")
     assert re.search(rf"Control would be lost for 1 node \w+ behind {RELAY}", text)
     assert "Traffic that leaves your domain is hidden" in text
     assert MINE not in text
 
 
 def test_partitioned_nodes_are_unknown_upstream_and_current_locally(stage: Stage) -> None:
-    above, site = (
-        stage.person(MINE_ADMIN, at).read(f"/domains/{MINE}/graph") for at in (TOP, MINE)
-    )
-    assert "disconnected for" in above
-    assert "disconnected for" in site
-    assert "unknown for" in above
-    assert "unknown for" not in site
-    assert f"only part of {TOP}" in stage.person(at=MINE).read(f"/domains/{TOP}/graph")
+    above, site = (stage.person(MINE_ADMIN, at).read(f"/domains/{MINE}") for at in (TOP, MINE))
+    assert re.search(r"disconnected lag \d", above)
+    assert re.search(r"disconnected lag \d", site)
+    assert "sbc 6 nodes last known" in above
+    assert "sbc 6 nodes last known" not in site
+    assert f"only part of {TOP}" in stage.person(at=MINE).read(f"/domains/{TOP}")
 
 
 def test_the_command_line_shows_the_same_groups(stage: Stage) -> None:

@@ -77,7 +77,7 @@ PAGES = (
     "/nodes/odd",
     f"/domains/{ZONE}",
     "/domains/global/attention",
-    f"/domains/{ZONE}/graph",
+    f"/domains/{ZONE}?selected=nodes/odd",
 )
 
 

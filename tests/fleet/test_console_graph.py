@@ -1,0 +1,60 @@
+"""The fleet state graph on the overview page."""
+
+from __future__ import annotations
+
+import html
+import re
+
+from tests.fleet.wide import add_regions
+
+from tests.fleet.console import console_page
+from tests.fleet.fleet import Fleet
+from tests.process.console.consoles import text_of
+
+
+def outlined(fleet: Fleet, query: str, user: str) -> list[str]:
+    page = console_page(fleet, f"/?{query}", user=user).text
+    return re.findall(r'id="(?:branch/)?([^"]*)"[^>]*class="[^"]*boundary', page)
+
+
+def test_a_partitioned_zone_shows_its_link_and_nothing_in_it_is_green(fleet: Fleet) -> None:
+    zone = fleet.add_controller("zone")
+    fleet.add_node("n1", zone, relay=fleet.add_relay("relay", zone))
+    fleet.advance(seconds=15)
+    assert 'title="n1: live"' in console_page(fleet, "/").text
+
+    fleet.partition(zone)
+    fleet.root.ctl("create policy global/base --config app:port=1 --yes")
+    fleet.advance(seconds=200)
+
+    for colour in ("connectivity", "health"):
+        page = console_page(fleet, f"/?colour={colour}&selected=nodes/n1")
+        assert 'title="n1: unknown"' in page.text
+    text = text_of(page)
+    assert re.search(r"continuous disconnected lag 3m ↓ [1-9]\d* ↑\? zone local", text)
+    assert "Master-of-record zone-control Autonomy full" in text
+    assert "Showing the last known state, from 3m ago" in text
+
+
+def test_a_zone_viewer_can_outline_an_inherited_policy(fleet: Fleet) -> None:
+    zone = fleet.add_controller("zone")
+    fleet.add_node("n1", zone)
+    fleet.add_node("n2", zone)
+    zone.ctl("set node n1 --tag outdoor")
+    fleet.root.ctl("create policy global/base --config app:port=1 --yes")
+    fleet.root.ctl("create policy global/heat --node-tag outdoor --config app:heat=1 --yes")
+    user = fleet.add_user("vic", "viewer", "zone")
+
+    assert outlined(fleet, "outline=policy", user) == ["domains/zone"]
+    assert outlined(fleet, "outline=policy&boundary=heat", user) == ["nodes/n1"]
+    assert outlined(fleet, "outline=trust", user) == ["domains/zone"]
+    assert outlined(fleet, 'outline=policy&boundary="&selected=x&colour=x', user) == []
+
+
+def test_healthy_zones_are_grouped_and_can_be_expanded(fleet: Fleet) -> None:
+    add_regions(fleet, regions=1, zones=40)
+    page = console_page(fleet, "/domains/region-0")
+    assert page.text.count('class="vertex ') < 20
+    [url] = re.findall(r'(?i)id="toggle/domain-groups/region-0/healthy"\s+href="([^"]*)', page.text)
+    expanded = console_page(fleet, f"/domains/region-0{html.unescape(url)}")
+    assert expanded.text.count('class="vertex ') > page.text.count('class="vertex ')

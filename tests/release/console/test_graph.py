@@ -1,0 +1,126 @@
+"""The fleet state graph in a browser."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+import pytest
+from axe_playwright_python.base import AXE_SCRIPT
+from playwright.sync_api import Browser, Locator, Page, expect
+
+from tests.process.console.stage import (
+    CRANE,
+    HARBOUR,
+    MINE,
+    NODE,
+    REGION,
+    RELAY,
+    TOP,
+    Stage,
+)
+from tests.process.console.windows import BARRIERS, opened
+from tools.lab.browser import PHONE, WIDE
+
+pytestmark = pytest.mark.timeout(300)
+
+
+@pytest.fixture
+def page(browser: Browser, stage: Stage) -> Iterator[Page]:
+    """The overview without JavaScript, which none of the graph's controls need."""
+    with opened(browser, stage.console(), scripts=False) as page:
+        page.set_viewport_size(WIDE)
+        yield page
+
+
+def row(page: Page, vertex: str) -> Locator:
+    return page.locator(f'[id="branch/{vertex}"] > .row')
+
+
+def choose(page: Page, switch: str, choice: str) -> None:
+    page.get_by_role("navigation", name=switch).get_by_role("link", name=choice, exact=True).click()
+
+
+def test_the_first_screen_shows_every_domain_with_its_authority(page: Page) -> None:
+    for domain, level in {
+        TOP: "global",
+        REGION: "regional",
+        HARBOUR: "local",
+        MINE: "local",
+    }.items():
+        card = row(page, f"domains/{domain}").locator(".vertex")
+        expect(card).to_be_in_viewport(ratio=1)
+        expect(card.get_by_title("Authority level")).to_have_text(level)
+        expect(card).to_contain_text(f"Master-of-record {domain}-control")
+    expect(row(page, f"domains/{HARBOUR}")).to_contain_text("4 open conflicts")
+    expect(row(page, f"domains/{MINE}")).to_contain_text("Autonomy full")
+    expect(row(page, f"domains/{MINE}")).to_contain_text("unreachable for")
+    expect(page.locator(".totals")).to_contain_text(re.compile(r"(?s)live\s+\d+.*healthy\s+\d+"))
+
+
+def test_sync_links_show_mode_direction_lag_and_backlog(page: Page) -> None:
+    open_link, lost_link = (
+        row(page, f"domains/{each}").locator(".edge") for each in (REGION, MINE)
+    )
+    expect(open_link).to_contain_text(re.compile(r"continuous\s+syncing\s+lag \d+s\s+↓\d"))
+    expect(open_link.locator(".two-way")).to_be_visible()
+    expect(lost_link).to_contain_text(re.compile(r"disconnected\s+lag \d"))
+    expect(lost_link.locator(".two-way")).to_have_count(0)
+
+
+def test_domains_expand_down_to_relays_and_nodes(page: Page) -> None:
+    page.get_by_label(f"Collapse {REGION}", exact=True).click()
+    expect(row(page, f"domains/{REGION}")).to_contain_text("subdomain offline")
+    expect(row(page, f"nodes/{RELAY}")).to_have_count(0)
+    page.get_by_label(f"Expand {REGION}").press("Enter")
+    group = row(page, f"groups/{HARBOUR}/{RELAY}/")
+    group.get_by_label("Expand").press("Enter")
+    group.get_by_text(CRANE).press("Enter")
+    page.get_by_label("Selection").get_by_role("link", name="View node").click()
+    page.wait_for_url(f"/nodes/{CRANE}")
+
+
+def test_one_switch_colours_the_nodes_and_the_legend_explains_them(page: Page) -> None:
+    for colour, title in (
+        ("Health", f"{MINE}-n1: unknown"),
+        ("Drift", f"{NODE}: drifting"),
+        ("Version", f"{CRANE}: 1.4.5"),
+        ("Connectivity", f"{CRANE}: live"),
+    ):
+        choose(page, "Colour by", colour)
+        expect(page.get_by_title(title)).to_be_visible()
+        expect(page.get_by_label("Node legend")).to_contain_text(title.partition(": ")[2])
+    choose(page, "Colour by", "Rollout")
+    choose(page, "Rollout", f"{HARBOUR}/clocks")
+    expect(page.get_by_title(f"{HARBOUR}-n14: updated")).to_be_visible()
+    expect(page.get_by_title(f"{CRANE}: not in this rollout")).to_be_visible()
+
+
+def test_policies_and_trust_domains_are_outlined(page: Page) -> None:
+    for outline, choice, domain in (("Policy", "base", MINE), ("Trust domain", HARBOUR, HARBOUR)):
+        choose(page, "Outline", outline)
+        choose(page, "Boundary", choice)
+        expect(page.locator("#canvas .boundary")).to_have_id(f"branch/domains/{domain}")
+
+
+def test_a_relay_shows_its_failure_impact_and_relationships(page: Page) -> None:
+    for traffic in ("signalling", "media", "bypass"):
+        expect(page.get_by_label("Traffic legend")).to_contain_text(traffic)
+    row(page, f"nodes/{RELAY}").get_by_role("link").click()
+    expect(row(page, f"groups/{HARBOUR}/{RELAY}/")).to_contain_text("affected")
+    expect(page.get_by_label("Selection")).to_contain_text("Control would be lost for 1 node")
+    expect(page.get_by_label("Selection")).to_contain_text("Signalling")
+
+
+def test_the_graph_is_accessible_and_needs_no_sideways_scrolling(
+    browser: Browser, stage: Stage
+) -> None:
+    with opened(browser, stage.console()) as page:
+        page.add_init_script(AXE_SCRIPT)
+        page.goto(f"/?colour=rollout&outline=policy&selected=domains/{MINE}")
+        for size in (WIDE, PHONE):
+            page.set_viewport_size(size)
+            page.emulate_media(color_scheme="dark" if size is WIDE else "light")
+            assert page.evaluate(BARRIERS) == []
+            assert page.evaluate("canvas.scrollWidth - canvas.clientWidth") == 0
+            expect(page.get_by_role("link", name="Close")).to_be_in_viewport()
