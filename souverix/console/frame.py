@@ -26,7 +26,7 @@ MENU = (
 
 #: The query parameters that the time picker keeps.
 VIEW_PARAMETERS = (
-    *("filter", "by", "state", "q"),
+    *("filter", "by", "state", "kind", "q"),
     *("selected", "expanded", "collapsed", "colour", "outline", "boundary"),
 )
 

@@ -72,7 +72,10 @@ class GraphState:
         """Returns the URL that collapses an expanded vertex, or expands a collapsed one."""
         expanded = [name for name in self.expanded if name != vertex]
         collapsed = [name for name in self.collapsed if name != vertex]
-        (collapsed if is_expanded else expanded).append(vertex)
+        if not is_expanded:
+            expanded.append(vertex)
+        elif vertex.startswith("domains/"):  # Groups return to their default instead.
+            collapsed.append(vertex)
         return self.url(expanded=_join(expanded), collapsed=_join(collapsed))
 
     def _list_names(self, parameter: str) -> list[str]:
