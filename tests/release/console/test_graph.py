@@ -124,3 +124,8 @@ def test_the_graph_is_accessible_and_needs_no_sideways_scrolling(
             assert page.evaluate(BARRIERS) == []
             assert page.evaluate("canvas.scrollWidth - canvas.clientWidth") == 0
             expect(page.get_by_role("link", name="Close")).to_be_in_viewport()
+
+
+def test_the_heat_map_leads_to_the_drifting_nodes(page: Page) -> None:
+    page.locator(".heat-map td.heat a").first.click()
+    expect(page.get_by_role("link", name=NODE)).to_be_visible()
