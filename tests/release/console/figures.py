@@ -18,7 +18,7 @@ from urllib.parse import parse_qsl
 from souverix import v1
 from souverix.client import Client
 from souverix.console.display import enum_label
-from souverix.console.pages.node import DECLARED_ASPECTS, HISTORY_KINDS
+from souverix.console.pages.node_timeline import DECLARED_ASPECTS, HISTORY_KINDS
 from souverix.v1 import artifact_pb2, node_pb2
 
 #: The messages and enums of the API.
@@ -93,6 +93,15 @@ class Figures:
             for each in ([rollout.waves[int(wave)]] if wave else rollout.waves)
             for state, count in each.ListFields()
             if state.name in field.split("+") or (field == "all" and "domains" not in state.name)
+        )
+
+    def rollout_progress(self, name: str, row: str, field: str = "", wave: str = "") -> Any:
+        progress = self._ask("ExplainRollout", name=name).progress[int(row)]
+        if not field:
+            return progress.domain_count
+        counts = progress.waves[int(wave)].ListFields()
+        return sum(
+            count for state, count in counts if field == "all" or state.name in field.split("+")
         )
 
     def package(self, domain: str, purl: str, field: str, version: str = "") -> Any:
