@@ -6,7 +6,7 @@ A summary combines the counts from `totals` with controller reachability and the
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from heapq import nsmallest
 from typing import Any
@@ -21,7 +21,7 @@ from controller.fleet.twin.component_views import (
     get_component_version,
 )
 from controller.fleet.twin.connectivity import PRESENT_MS
-from controller.fleet.twin.domain import get_live_subtree
+from controller.fleet.twin.domain import get_live_subtree, tree_sort_key
 from controller.fleet.twin.freshness import Freshness
 from controller.fleet.twin.last_known import REPORTED_STATUSES
 from controller.readmodel.column_types import NEVER
@@ -42,10 +42,21 @@ class DomainTree:
         self._state = state
         self._retired = retired_domains
         self._subtrees: dict[str, list[str]] = {}
+        self._sort_keys: dict[str, dict[str, str]] = {}
 
     def invalidate(self) -> None:
         """Clears the cache. Call this when the domain tree changes."""
         self._subtrees.clear()
+        self._sort_keys.clear()
+
+    def sort_keys(self, domain: str) -> Mapping[str, str]:
+        """Returns the `tree_sort_key` of each domain in a subtree, in ascending order."""
+        if domain not in self._sort_keys:
+            pairs = sorted(
+                (tree_sort_key(self._state, each), each) for each in self.subtree(domain)
+            )
+            self._sort_keys[domain] = {each: key for key, each in pairs}
+        return self._sort_keys[domain]
 
     def subtree(self, domain: str) -> list[str]:
         """Returns the domain and its descendants, parents first."""
@@ -116,16 +127,28 @@ _NO_REPORT = np.iinfo(np.int64).max
 
 
 class ScopeSums:
-    """Node totals for a set of domains. A node's mode is reported as unknown while its controller is unreachable."""
+    """Node totals for a set of domains. A node's mode is reported as unknown while its controller is unreachable.
+
+    If `domains` is a changing part of a subtree, pass that subtree as `part_of` (see `Totals.aggregate_part`).
+    """
 
     def __init__(
-        self, columns: NodeColumns | NodeSubset, domains: Sequence[str], freshness: Freshness
+        self,
+        columns: NodeColumns | NodeSubset,
+        domains: Sequence[str],
+        freshness: Freshness,
+        part_of: Sequence[str] = (),
     ) -> None:
         to_codes, totals = columns.values["domain"].existing_codes, columns.totals
         unreachable = [
-            domain for domain in domains if freshness.unreachable_since_ms(domain) is not None
+            domain
+            for domain in freshness.exclude_reachable(domains)
+            if freshness.unreachable_since_ms(domain) is not None
         ]
-        self.sums = totals.aggregate(to_codes(domains))
+        codes = to_codes(domains)
+        self.sums = (
+            totals.aggregate_part(codes, to_codes(part_of)) if part_of else totals.aggregate(codes)
+        )
         self._unreachable_sums = (
             totals.aggregate_numeric(to_codes(unreachable)) if unreachable else None
         )
@@ -230,10 +253,7 @@ class DomainSummaries:
     def for_domain(self, domain: str) -> domain_pb2.DomainSummary:
         """Returns a domain's summary, without the oldest report time. The result is cached until a count changes."""
         subtree = self.tree.subtree(domain)
-        conflicts, backlog = (
-            sum(counts.get(subdomain, 0) for subdomain in subtree) if counts else 0
-            for counts in (self.conflicts, self.backlogs)
-        )
+        conflicts, backlog = _sum_in(self.conflicts, subtree), _sum_in(self.backlogs, subtree)
         change_count = self.columns.totals.change_count_in(
             self.columns.values["domain"].existing_codes(subtree)
         )
@@ -249,6 +269,17 @@ class DomainSummaries:
             summary.unreachable_domain_count = len(unreachable_domains)
             summary.open_conflict_count, summary.backlog_message_count = conflicts, backlog
             self.cache[domain] = (cache_key, summary)
+        return summary
+
+    def for_descendants(self, ancestor: str, domains: Sequence[str]) -> domain_pb2.DomainSummary:
+        """Returns the summary of some of `ancestor`'s descendants, as if they were the subtree of an empty domain."""
+        scope = ScopeSums(self.columns, domains, self.freshness, self.tree.subtree(ancestor))
+        summary = _build_summary(scope)
+        summary.subtree_domain_count = len(domains)
+        summary.unreachable_domain_count = len(self.freshness.unreachable_domains(domains))
+        summary.open_conflict_count = _sum_in(self.conflicts, domains)
+        summary.backlog_message_count = _sum_in(self.backlogs, domains)
+        self._fill_age(summary, self.oldest, domains)
         return summary
 
     def for_cluster(self, domain: str) -> domain_pb2.DomainSummary | None:
@@ -267,11 +298,19 @@ class DomainSummaries:
         summary.subtree_domain_count = domain_summary.subtree_domain_count
         return summary
 
-    def drifting_fraction(self, domain: str) -> float:
-        """Returns the fraction of nodes in a subtree that are drifting. Much cheaper than building a summary."""
-        codes = self.columns.values["domain"].existing_codes(self.tree.subtree(domain))
-        sums = self.columns.totals.aggregate_numeric(codes)
-        return sums.counts_by("drift_state")[drift_pb2.DRIFT_STATE_DRIFTING] / max(sums.nodes, 1)
+    def drifting_fractions(self, domains: Iterable[str]) -> dict[str, float]:
+        """Returns the fraction of drifting nodes in each domain's subtree, omitting subtrees without drift."""
+        totals, interner = self.columns.totals, self.columns.values["domain"]
+        counts = totals.count_by_domain("drift_state", drift_pb2.DRIFT_STATE_DRIFTING)
+        drifting = {
+            interner.values[code]: int(counts[code]) for code in np.flatnonzero(counts).tolist()
+        }
+        return {
+            domain: _sum_in(drifting, subtree)
+            / totals.aggregate_numeric(interner.existing_codes(subtree)).nodes
+            for domain in domains
+            if not drifting.keys().isdisjoint(subtree := self.tree.subtree(domain))
+        }
 
     def is_filtered_out(self, domain: str) -> bool:
         """Returns whether a node filter is active and matches no node in the domain."""
@@ -311,6 +350,10 @@ class DomainSummaries:
 
     def _scope(self, domains: Sequence[str]) -> ScopeSums:
         return ScopeSums(self.columns, domains, self.freshness)
+
+
+def _sum_in(counts: Mapping[str, int], domains: Sequence[str]) -> int:
+    return sum(counts[domain] for domain in counts.keys() & domains)
 
 
 def cluster_state(scope: ScopeSums, policies: Sequence[PolicyAtRevision]) -> drift_pb2.ClusterState:
@@ -376,7 +419,7 @@ def _build_summary(scope: ScopeSums) -> domain_pb2.DomainSummary:
         (summary.target_versions, targets),
         (summary.policies, sums.distributions["governing_policy"]),
     ):
-        _fill_distribution(distribution, values)
+        fill_distribution(distribution, values)
     return summary
 
 
@@ -392,7 +435,7 @@ def _sum_compliance(scope: ScopeSums) -> drift_pb2.ComplianceSums:
     )
 
 
-def _fill_distribution(distribution: domain_pb2.Distribution, counts: Mapping[Any, int]) -> None:
+def fill_distribution(distribution: domain_pb2.Distribution, counts: Mapping[Any, int]) -> None:
     """Fills in the most frequent values. Empty values are not counted."""
     non_empty = {str(value): count for value, count in counts.items() if value and count > 0}
     most_frequent = nsmallest(MAX_VALUES, non_empty.items(), key=lambda item: (-item[1], item[0]))

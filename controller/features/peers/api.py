@@ -86,7 +86,7 @@ class ControllerService(ServicePart):
         """Returns this controller's position in the domain tree, and its backlog for the parent."""
         replica, parent = self._replica, self._replica.config.parent
         is_visible = replica.authorizer.build_visibility_predicate(caller)
-        site = describe_site(replica, is_visible)
+        site = describe_site(replica, replica.authorizer.list_visible_roots(caller))
         if parent is None or not replica.is_leader or not is_visible(site.domain):
             return site
         if (progress := self._links.measure_own_replay()) is not None:
