@@ -471,7 +471,7 @@ class Replica:
         GC_TUNER.record_commit(size_bytes)
         self.applied_bytes += size_bytes
         self._recent_commits.add(commit, size_bytes)
-        self.routes.on_commit(applied_commit)
+        self.routes.on_commit(applied_commit, commit.time_ms)
         self.authorizer.on_commit(applied_commit)
         self.revocations.on_commit(applied_commit)
         self.membership_copies.on_commit(applied_commit)

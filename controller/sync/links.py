@@ -533,14 +533,13 @@ class Links:
 
     def _next_hop(self, controller: str) -> SessionDriver | None:
         """Returns the established session through which `controller` can be reached, or None."""
-        replica = self._replica
-        authority_table = replica.state.authority
-        own_domain = replica.config.controller.domain
-        domain = authority_table.find_domain_served_by(controller)
+        table = self._replica.state.authority
+        domain = table.find_domain_served_by(controller)
         if domain is None:
             return None
-        is_downstream = authority_table.is_within(domain, own_domain)
-        driver = self._find_child_towards(domain) if is_downstream else self.parent
+        if (driver := self.children.get(controller)) is None:
+            is_downstream = table.is_within(domain, self._replica.config.controller.domain)
+            driver = self._find_child_towards(domain) if is_downstream else self.parent
         return driver if driver is not None and driver.session.phase is SyncPhase.SYNCING else None
 
     def _find_peer_towards(self, controller: str) -> str:
@@ -549,6 +548,8 @@ class Links:
         domain = table.find_domain_served_by(controller)
         if domain is None:
             return ""
+        if controller in self.children:
+            return controller
         if not table.is_within(domain, config.controller.domain):
             return config.parent.controller if config.parent is not None else ""
         hops = pairwise(table.controllers_on_path(domain))

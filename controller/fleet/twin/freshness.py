@@ -634,15 +634,18 @@ class Freshness:
     def _get_last_write_ms(self, controller: str) -> int:
         """Returns the time up to which a controller's events have arrived, or 0 if none has."""
         if controller not in self._last_write_ms:
-            state, write_ms = self._state, 0
-            hops = self._hops_to(state.authority.find_domain_served_by(controller) or "")
-            # A bundle has all lanes in log order.
-            if not any(is_manual(state.authority, hop) for hop in hops):
-                write_ms = find_last_write_ms(state, controller, self.now_ms, _ORDERED_LANES)
-            self._last_write_ms[controller] = write_ms or find_last_write_ms(
-                state, controller, self.now_ms
+            self._last_write_ms[controller] = self._routes.get_last_write_ms(
+                controller, self.now_ms, self._compute_last_write_ms
             )
         return self._last_write_ms[controller]
+
+    def _compute_last_write_ms(self, controller: str) -> int:
+        state, write_ms = self._state, 0
+        hops = self._hops_to(state.authority.find_domain_served_by(controller) or "")
+        # A bundle has all lanes in log order.
+        if not any(is_manual(state.authority, hop) for hop in hops):
+            write_ms = find_last_write_ms(state, controller, self.now_ms, _ORDERED_LANES)
+        return write_ms or find_last_write_ms(state, controller, self.now_ms)
 
     def _get_last_report_ms(self, controller: str) -> int:
         """Like `_get_last_write_ms`, for a controller whose other events may keep arriving without its reports."""

@@ -7,6 +7,7 @@ so the cache never delays a status.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 from controller.fleet.state_view import arrived_ms
@@ -36,6 +37,9 @@ class Routes(dict[str, Route]):
     def __init__(self, state: FederationState, own_domain: str) -> None:
         super().__init__()
         self._state, self._own_domain = state, own_domain
+        #: By controller: the applied position of each of its streams, and the time of its last write at that point.
+        self._last_writes: dict[str, tuple[list[int], int]] = {}
+        self._last_commit_ms = 0
 
     def __missing__(self, domain: str) -> Route:
         route = self._find_route(domain)
@@ -43,10 +47,23 @@ class Routes(dict[str, Route]):
             self[domain] = route
         return route
 
-    def on_commit(self, applied: AppliedCommit) -> None:
-        """Drops the routes that a commit can have changed."""
+    def get_last_write_ms(self, controller: str, now_ms: int, compute: Callable[[str], int]) -> int:
+        """Returns `compute(controller)`, which is cached until another event of that controller is applied."""
+        if now_ms < self._last_commit_ms:
+            return compute(controller)  # The result omits the events that arrived after `now_ms`.
+        streams = self._state.stream_directory.list_written_by(controller)
+        positions = [self._state.streams[stream].applied for stream in streams]
+        cached = self._last_writes.get(controller)
+        if cached is None or cached[0] != positions:
+            cached = self._last_writes[controller] = positions, compute(controller)
+        return cached[1]
+
+    def on_commit(self, applied: AppliedCommit, time_ms: int) -> None:
+        """Drops the entries that a commit made at `time_ms` can have changed."""
+        self._last_commit_ms = max(self._last_commit_ms, time_ms)
         if applied.authority_changed or applied.select_keys(ADMISSION, STREAM_SEALED):
             self.clear()
+            self._last_writes.clear()
         for key in applied.select_keys(PEER_LINK):
             for domain in self._state.authority.list_subtree(key.domain):
                 self.pop(domain, None)
