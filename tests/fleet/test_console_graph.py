@@ -31,7 +31,7 @@ def test_a_partitioned_zone_shows_its_link_and_nothing_in_it_is_green(fleet: Fle
         page = console_page(fleet, f"/?colour={colour}&selected=nodes/n1")
         assert 'title="n1: unknown"' in page.text
     text = text_of(page)
-    assert re.search(r"continuous disconnected lag 3m ↓ [1-9]\d* ↑\? zone local", text)
+    assert re.search(r"continuous disconnected lag 3m ↓ [1-9]\d* queued zone local", text)
     assert "Master-of-record zone-control Autonomy full" in text
     assert "Showing the last known state, from 3m ago" in text
 

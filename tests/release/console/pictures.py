@@ -48,7 +48,7 @@ def illustrate_docs(browser: Browser, stage: Stage) -> None:
         with opened(browser, stage.console(user)) as page:
             page.set_viewport_size(WIDE)
             page.goto(address)
-            page.screenshot(path=DOCS / f"{name}.png")
+            page.screenshot(path=DOCS / f"{name}.png", animations="disabled")
 
 
 def picture_pages(browser: Browser, stage: Stage, directory: Path) -> None:

@@ -62,7 +62,7 @@ def test_sync_links_show_mode_direction_lag_and_backlog(page: Page) -> None:
     open_link, lost_link = (
         row(page, f"domains/{each}").locator(".edge") for each in (REGION, MINE)
     )
-    expect(open_link).to_contain_text(re.compile(r"continuous\s+syncing\s+lag \d+s\s+↓\d"))
+    expect(open_link).to_contain_text(re.compile(r"continuous\s+syncing\s+lag \d+s\s+↓ \d+ queued"))
     expect(open_link.locator(".two-way")).to_be_visible()
     expect(lost_link).to_contain_text(re.compile(r"disconnected\s+lag \d"))
     expect(lost_link.locator(".two-way")).to_have_count(0)

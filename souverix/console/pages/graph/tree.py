@@ -18,9 +18,6 @@ MAX_ROWS_PER_DOMAIN = 12
 #: The number of relationship endpoints outside the subtree that are drawn.
 MAX_EXTERNAL_ROWS = 3
 
-#: The number of domain levels that fit side by side, next to the node groups.
-DOMAIN_COLUMNS = 2
-
 Kind = Literal["domain", "domain-group", "relay", "group", "node", "external"]
 
 

@@ -18,7 +18,7 @@ from souverix.console.pages.graph.colours import Shade, create_colouring
 from souverix.console.pages.graph.flows import Flows
 from souverix.console.pages.graph.links import HEALTHS, TYPES, edge_health, edge_source
 from souverix.console.pages.graph.state import COLOURS, OUTLINES, GraphState
-from souverix.console.pages.graph.tree import DOMAIN_COLUMNS, Branch, FleetTree
+from souverix.console.pages.graph.tree import Branch, FleetTree
 from souverix.console.pages.rollouts import fetch_rollouts
 from souverix.v1 import domain_pb2, graph_pb2, node_pb2
 
@@ -27,6 +27,12 @@ MAX_CHOICES = 24
 
 #: The number of relationships, and of dependents per type, in the selection's details.
 MAX_DETAIL_ROWS = 20
+
+#: The number of domain levels that fit side by side, next to the node groups.
+DOMAIN_COLUMNS = 2
+
+#: A domain with more subdomains has them drawn beneath it.
+MAX_SUBDOMAINS_BESIDE = 6
 
 
 class StatusStyle(NamedTuple):
@@ -95,10 +101,12 @@ class GraphView:
 
     def is_beside_children(self, branch: Branch) -> bool:
         """Returns whether a branch's children are drawn to its right. Otherwise, they are indented beneath it."""
+        is_wide = branch.entry.child_count > MAX_SUBDOMAINS_BESIDE
         return (
             branch.kind == "domain"
             and bool(branch.children)
             and branch.domain_levels <= DOMAIN_COLUMNS
+            and not is_wide  # Full-width rows are shorter, so more siblings fit on the screen.
             and not self.flows.attaches_to(branch.name)  # Its children would be in the flow's way.
         )
 
