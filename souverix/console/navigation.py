@@ -85,6 +85,7 @@ async def load_navigation(client: AsyncClient, request: Request) -> Navigation:
             domain_pb2.ListDomainsRequest(
                 domain=unlisted_roots.pop(0),
                 include_subtree=True,
+                paths_only=True,
                 page_size=MAX_LISTED_DOMAINS - len(domains),
             )
         )

@@ -15,7 +15,7 @@ from tools.benchmarks.growth.simulated_region import SimulatedRegion, build_repo
 HEALTHY_ZONES = range(20, 50)
 
 #: Enough to look a zone up in caches during each of the page's RPCs, but not to read its records.
-MAX_LINES_PER_ZONE = 400
+MAX_LINES_PER_ZONE = 250
 
 
 def load_after_writes(fleet: Fleet, region: SimulatedRegion) -> tuple[Counter[str], str]:

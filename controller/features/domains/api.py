@@ -11,6 +11,7 @@ from collections.abc import (
     Awaitable,
     Callable,
     Container,
+    Iterable,
     Mapping,
     Sequence,
 )
@@ -59,7 +60,7 @@ from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
 from controller.rpc.history import compute_past_freshness, parse_as_of_time_ms, read_past_domains
 from controller.rpc.missed_writes import MissedWrites
-from controller.rpc.paging import paginate_in_slices
+from controller.rpc.paging import PAGING_FIELDS, paginate, paginate_in_slices
 from controller.rpc.scopes import is_historical_request, retired_since
 from controller.rpc.services import ServicePart
 from controller.rpc.watches import Watch, to_watch_response
@@ -291,6 +292,8 @@ class DomainMethods(ServicePart):
     ) -> domain_pb2.ListDomainsResponse:
         """Returns a page of domains, by default parents before children. Raises `InvalidField`."""
         keys_by_domain = self._find_sort_keys(request)
+        if request.paths_only:
+            return _list_paths(self._state, request, keys_by_domain.values())
         known_domains, next_offset = list(keys_by_domain), self._state.next_offset
         with track_index_lag() as lag:
             reader = await self.create_reader(request, known_domains, caller)
@@ -543,13 +546,30 @@ class DomainMethods(ServicePart):
         """Counts the pending changes of the air gaps that `domains` show."""
         if self._pending_changes is None:
             return {}
-        local_or_unreachable = [domain for domain in domains if not freshness.is_reachable(domain)]
         hops = {
             air_gap.hop
-            async for domain in iter_in_slices(local_or_unreachable)
+            async for domain in iter_in_slices(freshness.exclude_reachable(domains))
             if (air_gap := freshness.find_air_gap_or_uplink(domain)) is not None
         }
         return {hop.domain: await self._pending_changes.count(hop) for hop in hops}
+
+
+def _list_paths(
+    state: FederationState, request: domain_pb2.ListDomainsRequest, sort_keys: Iterable[str]
+) -> domain_pb2.ListDomainsResponse:
+    """Returns a page of domains without reading their records. Raises `InvalidField` if the request needs those."""
+    for descriptor, _ in request.ListFields():
+        if descriptor.name not in ("paths_only", "domain", "include_subtree", *PAGING_FIELDS):
+            raise InvalidField(descriptor.name, "cannot be combined with paths_only")
+
+    def to_message(sort_key: str) -> domain_pb2.Domain:
+        domain = sort_key.rpartition("\0")[2]
+        return domain_pb2.Domain(
+            name=f"domains/{domain}", id=domain, path=state.authority.get_path(domain)
+        )
+
+    reply: domain_pb2.ListDomainsResponse = paginate(request, sort_keys, to_message)
+    return reply
 
 
 def _require_own_controller(spec: domain_pb2.DomainSpec, controller: str) -> None:

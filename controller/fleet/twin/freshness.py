@@ -187,16 +187,17 @@ class Freshness:
         domain_ids, oldest_ms = list(domains), self.known_ms
         if not domain_ids:
             return None
-        for domain in self._select_possibly_stale(domain_ids):
-            if (
-                self._get_stale_since_ms(domain) is None
-                and self._get_synced_ms(domain) >= oldest_ms
-            ):
-                continue  # The domain's events could only show a later time.
+        for domain in self._select_possibly_stale(self.exclude_reachable(domain_ids)):
             as_of_ms = self.as_of_ms(domain)
             if as_of_ms is None:
                 return None
             oldest_ms = min(oldest_ms, as_of_ms)
+        for domain in self._reachable.intersection(domain_ids):
+            # Events can only show a later time than the session does, so most domains' events need not be read.
+            if self._get_synced_ms(domain) < oldest_ms:
+                if (as_of_ms := self.as_of_ms(domain)) is None:
+                    return None
+                oldest_ms = min(oldest_ms, as_of_ms)
         return timestamp(oldest_ms)
 
     def unreachable_since_ms(self, domain: str) -> int | None:
@@ -220,8 +221,11 @@ class Freshness:
         }
 
     def exclude_reachable(self, domains: Iterable[str]) -> list[str]:
-        """Returns `domains` without the remote domains that this instance has already found to be reachable."""
-        return list(filterfalse(self._reachable.__contains__, domains))
+        """Returns `domains` without those that `_is_route_intact` shows to be reachable, which is most of a fleet."""
+        others = list(filterfalse(self._reachable.__contains__, domains))
+        unchecked = filterfalse(self._stale_since_ms.__contains__, others)
+        self._reachable.update(filter(self._is_route_intact, unchecked))
+        return list(filterfalse(self._reachable.__contains__, others))
 
     def awaits_limit_ack(self, domain: str) -> bool:
         """Returns whether a domain's controller is reachable, but has not acknowledged the domain's value limits."""
@@ -441,7 +445,7 @@ class Freshness:
         return self._stale_since_ms[domain]
 
     def _compute_stale_since_ms(self, domain: str) -> int | None:
-        if self._is_route_intact(domain):
+        if domain in self._reachable or self._is_route_intact(domain):
             self._reachable.add(domain)
             return None
         since_times_ms = [self.known_ms] if self._is_log_stale else []
@@ -469,10 +473,9 @@ class Freshness:
             return False
         if self._blocked_reporters and self.explain_stall(domain):
             return False
-        if (
-            intact_since_ms
-            and intact_since_ms > self.now_ms - self._report_delay_s(len(hops) - 2) * 1000
-        ):
+        # An intermediate link must have been up for long enough to vouch for the links behind it.
+        delay_s = self._report_delay_s(len(hops) - 2) if len(hops) > 2 else 0
+        if intact_since_ms > self.now_ms - delay_s * 1000:
             return False
         key = hops[0].far, len(hops)
         if key not in self._trusted_peers:

@@ -27,7 +27,7 @@ class Route(NamedTuple):
     #: The links, nearest first. Empty for a local domain. If the route is unknown, a single direct hop is assumed.
     hops: tuple[Hop, ...] = ()
     #: Since when all links after the first are recorded as up, in milliseconds since the epoch. None if one is not, if
-    #: a controller on the route was revoked, or if the route does not lead downstream.
+    #: a controller on the route was revoked, or if the route does not lead to an active downstream domain.
     intact_since_ms: int | None = None
 
 
@@ -76,7 +76,7 @@ class Routes(dict[str, Route]):
         if controller in ("", own_controller):
             return Route(controller)
         hops = tuple(hops_between(table, self._own_domain, domain))
-        if hops and table.is_within(domain, self._own_domain):
+        if hops and record is not None and table.is_within(domain, self._own_domain):
             return Route(controller, hops, self._find_intact_since_ms(hops))
         return Route(controller, hops or (Hop(own_controller, controller, domain),))
 

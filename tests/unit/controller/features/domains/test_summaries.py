@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import grpc
+import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from controller.features.domains.api import DomainMethods
@@ -241,3 +242,18 @@ async def test_cached_summaries_match_freshly_computed_ones(root: Controller) ->
     await root.stub.CreateDomain(creation)
     await register(root, "edge-b", ["c"])
     assert await shown() == [("global", 1, 4, {"1": 1}), ("region-a", 2, 3, {"1": 1})]
+
+
+async def test_paths_only_lists_the_same_domains_and_rejects_filters(root: Controller) -> None:
+    await root.stub.CreateDomain(
+        domain_pb2.CreateDomainRequest(domain_id="a", spec={"parent": "global"})
+    )
+    request = domain_pb2.ListDomainsRequest(domain="global", include_subtree=True)
+    full = (await root.stub.ListDomains(request)).domains
+    request.paths_only = True
+    assert list((await root.stub.ListDomains(request)).domains) == [
+        domain_pb2.Domain(name=each.name, id=each.id, path=each.path) for each in full
+    ]
+    request.tags.append("lab")
+    with pytest.raises(grpc.RpcError, match="paths_only"):
+        await root.stub.ListDomains(request)
