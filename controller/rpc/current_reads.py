@@ -34,7 +34,7 @@ from controller.replica.replica import Replica
 from controller.rpc.scopes import is_historical_request
 from federation.state.state import FederationState
 from souverix.index_lag import PENDING_NODES_METADATA, track_index_lag
-from souverix.v1 import domain_pb2, job_pb2, rollout_pb2
+from souverix.v1 import domain_pb2, graph_pb2, job_pb2, rollout_pb2
 
 #: Request metadata key that requires an up-to-date read. The only valid value is "current".
 READ_MODE_METADATA = "souverix-read"
@@ -392,6 +392,8 @@ def _has_domain_view(request: Any) -> bool:
 
 
 def _depends_on_policies(method: str, request: Any) -> bool:
+    if isinstance(request, graph_pb2.GetGroupedGraphRequest) and request.HasField("outline"):
+        return True  # An outline includes drift and rollout progress.
     if not READ_INPUTS[method].inherited_policies:
         return _references_policy_derived_field(getattr(request, "node_filter", ""))
     if _has_domain_view(request):
