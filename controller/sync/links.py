@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
@@ -383,6 +383,27 @@ class Links:
             views.append(self._build_peer_view(controller, domain, PeerRole.CHILD, driver, ""))
         return views
 
+    def find_peer(self, controller: str) -> PeerView | None:
+        """Returns the status of the parent or of a child, or None if it has had no session with this process."""
+        if (session := self._last_session.get(controller)) is None:
+            return None
+        parent = self._replica.config.parent
+        if parent is not None and parent.controller == controller:
+            return self.get_parent_view(controller)
+        driver = self.children.get(controller)
+        return self._build_peer_view(controller, session.peer_domain, PeerRole.CHILD, driver, "")
+
+    def iter_lagging_peers(self, min_lag_ms: int) -> Iterator[str]:
+        """Yields the connected peers that are at least `min_lag_ms` behind, unless they wait for a scheduled batch."""
+        recent_ms = monotonic_ms() - min_lag_ms
+        for controller, driver in self.get_active_sessions().items():
+            in_sync_ms = driver.session.last_in_sync_ms
+            if in_sync_ms is not None and in_sync_ms > recent_ms:
+                continue  # This avoids computing the debt of almost every peer.
+            peer = self.find_peer(controller)
+            if peer and peer.debt and peer.debt.behind_ms >= min_lag_ms and not peer.next_sync_ms:
+                yield controller
+
     def get_parent_view(self, controller: str) -> PeerView:
         """Returns the status of the parent, whose ID is `controller`."""
         address = ",".join(self.parent_addresses.current)
@@ -512,14 +533,13 @@ class Links:
 
     def _next_hop(self, controller: str) -> SessionDriver | None:
         """Returns the established session through which `controller` can be reached, or None."""
-        replica = self._replica
-        authority_table = replica.state.authority
-        own_domain = replica.config.controller.domain
-        domain = authority_table.find_domain_served_by(controller)
+        table = self._replica.state.authority
+        domain = table.find_domain_served_by(controller)
         if domain is None:
             return None
-        is_downstream = authority_table.is_within(domain, own_domain)
-        driver = self._find_child_towards(domain) if is_downstream else self.parent
+        if (driver := self.children.get(controller)) is None:
+            is_downstream = table.is_within(domain, self._replica.config.controller.domain)
+            driver = self._find_child_towards(domain) if is_downstream else self.parent
         return driver if driver is not None and driver.session.phase is SyncPhase.SYNCING else None
 
     def _find_peer_towards(self, controller: str) -> str:
@@ -528,6 +548,8 @@ class Links:
         domain = table.find_domain_served_by(controller)
         if domain is None:
             return ""
+        if controller in self.children:
+            return controller
         if not table.is_within(domain, config.controller.domain):
             return config.parent.controller if config.parent is not None else ""
         hops = pairwise(table.controllers_on_path(domain))
