@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Literal
 
+from souverix.console.display import enum_label
 from souverix.console.pages.graph.links import SyncStatus, describe_sync, edge_source, rank_health
 from souverix.console.pages.graph.state import GraphState
 from souverix.v1 import domain_pb2, graph_pb2
@@ -65,6 +66,11 @@ class Branch:
         """Whether the vertex's state is only last known, because its controller is unreachable."""
         sources = (self.vertex, self.entry.domain, self.entry.group)
         return any(source.HasField("unreachable_since_time") for source in sources)
+
+    @property
+    def sync_mode(self) -> str:
+        """When the domain's controller syncs, such as "continuous"."""
+        return enum_label(self.entry.link, "mode")
 
     @cached_property
     def sync(self) -> SyncStatus | None:
