@@ -44,7 +44,7 @@ _ROLLOUT_FIELDS = {
     Shade("held back", "▲", "shade-warn"): ("deferred", "blocked", "unapplied", "overridden"),
     Shade("failed", "✕", "shade-bad"): ("failed", "stuck", "silent"),
 }
-_NOT_SELECTED = Shade("not in this rollout", "–", "shade-none")
+_NOT_SELECTED = Shade("not in this rollout", "-", "shade-none")
 
 #: The symbols of the most frequent versions.
 _VERSION_SYMBOLS = "ABCD"
