@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import re
 import subprocess
@@ -13,12 +14,27 @@ from pathlib import Path
 import click
 import httpx
 
+from souverix.client import Client
 from souverix.console.pages.heat_map import count_drifting
-from souverix.v1 import domain_pb2
+from souverix.v1 import controller_pb2, domain_pb2, graph_pb2, node_pb2, supply_chain_pb2
+from souverix.v1.connectivity_pb2 import ConnectivityMode
 from tools.demo.federation import HOST_NODE, ISLAND, ROOT, TREE, ZONE, Demo
-from tools.demo.sample_data import ADVISORY, ROLLOUT, VIEWER, ctl
+from tools.demo.ferries import FERRIES, LEG_S
+from tools.demo.releases import FAILURE, GOOD_VERSION
+from tools.demo.sample_data import (
+    ACTIVE,
+    ADVISORY,
+    FAILED_ROLLOUT,
+    ROLLOUT,
+    SIGNALLING,
+    STANDBY,
+    VIEWER,
+    WAITING_ROLLOUT,
+    ctl,
+)
 from tools.demo.shell import ENV_FILE, PROJECT
 from tools.demo.transcripts import Step, sessions_in
+from tools.demo.zone_nodes import RELAY
 from tools.lab.processes import find_program
 from tools.lab.waiting import DEADLINE_S, eventually
 
@@ -27,6 +43,9 @@ PAGES = ("README.md", "README.md", "docs/start/quick-start.md")
 
 #: The terminal on which the pages' output was captured. The CLI fits its tables to the width.
 TERMINAL = {"COLUMNS": "110", "TERM": "dumb", "NO_COLOR": "1"}
+
+#: How long a connectivity state must last to count as visible.
+VISIBLE_S = 5
 
 
 def check_demo(demo: Demo, suggestions: Sequence[str]) -> None:
@@ -60,6 +79,10 @@ def check_demo(demo: Demo, suggestions: Sequence[str]) -> None:
                 differences.append(f"$ {step.command}\n{output}--- expected:\n{step.shown}")
     assert not differences, "\n\n".join(["the documented output is out of date:", *differences])
 
+    # The ferries have sailed in the meantime. If failovers have cut a state short, the next leg repeats it.
+    with demo.federation.client(ROOT, VIEWER) as client:
+        eventually(lambda: _check_voyages(client), timeout_s=3 * LEG_S)
+
     processes = demo.federation.processes.values()
     exited = [running.name for running in processes if running.process.poll() is not None]
     assert not exited, f"these processes exited unexpectedly: {', '.join(exited)}"
@@ -72,6 +95,8 @@ def _check_sample_data(demo: Demo) -> None:
     )
     with demo.federation.client(ROOT, VIEWER) as client:
         domains = client.fetch_all(summaries).domains
+        _check_pair(client)
+        _check_custody(_get_node(client, ACTIVE))
     heat_map = {domain.id: count_drifting(domain, "configuration") for domain in domains}
     assert all(heat_map.get(plan.domain) for plan in TREE), f"the heat map has gaps: {heat_map}"
 
@@ -79,9 +104,72 @@ def _check_sample_data(demo: Demo) -> None:
         found = ctl(f"--context {domain} get vulnerabilities")
         assert re.search(rf"{ADVISORY} +HIGH +AFFECTED", found), f"no advisory at {domain}: {found}"
 
+    for rollout, state in ((FAILED_ROLLOUT, "PAUSED"), (WAITING_ROLLOUT, "WAITING")):
+        status = ctl(f"get rollout {rollout}")
+        assert state in status, f"{rollout} is not {state}: {status}"
+
     status = ctl(f"rollout status {ROLLOUT}")
     assert re.search(rf"{ZONE}-n\d+ .* SOAKING", status), f"no node has been updated: {status}"
     assert f"node={HOST_NODE}" in ctl(f"logs {HOST_NODE}"), f"{HOST_NODE} has no log"
+
+
+def _check_pair(client: Client) -> None:
+    """Checks the redundancy group, its relationships, and the standby's rollback."""
+    zone = client.call(domain_pb2.GetDomainRequest(name=f"domains/{ZONE}")).domain
+    active, standby = _get_node(client, ACTIVE), _get_node(client, STANDBY)
+    label = zone.spec.redundancy_groups.label
+    assert active.spec.labels[label] == standby.spec.labels[label] != "", (
+        "there is no redundant pair"
+    )
+
+    request = graph_pb2.ListRelationshipsRequest(domain=ZONE, types=[graph_pb2.EDGE_TYPE_SIGNALING])
+    specs = [relationship.spec for relationship in client.fetch_all(request).relationships]
+    assert {(spec.from_node, spec.to_node) for spec in specs} == set(SIGNALLING), specs
+
+    assert any(
+        component.version == GOOD_VERSION and FAILURE in update.reason
+        for component in standby.actual_state.components
+        for update in component.updates
+        if update.state == node_pb2.UPDATE_STATE_ROLLED_BACK
+    ), f"{STANDBY} has not rolled back: {standby.actual_state}"
+
+
+def _check_custody(node: node_pb2.Node) -> None:
+    chain, integrity = node.supply_chain, node.trust.runtime_attestation.integrity_state
+    evidence = {
+        "origin": chain.hardware.manufacturing_origin,
+        "hardware": chain.hardware_check.state == supply_chain_pb2.HARDWARE_STATE_AS_REGISTERED,
+        "firmware signature": chain.firmware.signature_chain,
+        "verified release": any(
+            component.verdict == supply_chain_pb2.COMPONENT_VERDICT_VERIFIED
+            and component.provenance
+            and component.sbom_hash
+            for component in chain.components
+        ),
+        "host SBOM": chain.software.sbom_hash,
+        "attestation": integrity == supply_chain_pb2.INTEGRITY_STATE_VERIFIED,
+    }
+    missing = [name for name, is_present in evidence.items() if not is_present]
+    assert not missing, f"the chain of custody of {node.id} lacks: {', '.join(missing)}"
+
+
+def _check_voyages(client: Client) -> None:
+    """Checks in the event log that each connectivity state has lasted for `VISIBLE_S` on a node behind the relay."""
+    missing = set(ConnectivityMode.values()) - {ConnectivityMode.CONNECTIVITY_MODE_UNSPECIFIED}
+    for ferry in FERRIES:
+        request = controller_pb2.ListLogEventsRequest(domain=ZONE, resource=f"nodes/{ferry}")
+        events = client.fetch_all(request).events
+        transitions = [event for event in events if event.value.HasField("link_state")]
+        for later, event in itertools.pairwise(transitions):
+            link = event.value.link_state
+            duration_s = later.write_time.seconds - event.write_time.seconds
+            if link.relay == RELAY and duration_s >= VISIBLE_S:
+                missing.discard(link.mode)
+    assert not missing, f"no ferry has shown {sorted(map(ConnectivityMode.Name, missing))}"
+
+
+def _get_node(client: Client, node: str) -> node_pb2.Node:
+    return client.call(node_pb2.GetNodeRequest(name=f"nodes/{node}")).node
 
 
 def _missing_program(demo: Demo, session: Sequence[Step]) -> str | None:

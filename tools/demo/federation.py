@@ -12,7 +12,12 @@ import tomlkit
 
 from souverix.fleetsim.fleet import node_names
 from souverix.fleetsim.operator import USER as SIMULATOR_USER
+from souverix.trust.identity import Kind
 from souverix.v1 import controller_pb2, node_pb2
+from tools.demo.appliances import SEED, ApplianceHost
+from tools.demo.ferries import FERRIES
+from tools.demo.releases import CHECK_COMMAND, COMPONENT
+from tools.demo.zone_nodes import DEPARTURE_SIGNAL, PAIR, RELAY, SIMULATOR
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
 from tools.lab.link_proxy import LinkProxy
@@ -34,7 +39,12 @@ SIMULATED = {ZONE: 20, ISLAND: 6}
 #: The node in `ZONE` whose agent reports on this machine.
 HOST_NODE = "edge-7"
 
-NODE_COUNT = sum(SIMULATED.values()) + 1
+#: The number of nodes of all kinds in each zone.
+NODE_COUNTS = SIMULATED | {ZONE: SIMULATED[ZONE] + len([HOST_NODE, RELAY, *PAIR, *FERRIES])}
+NODE_COUNT = sum(NODE_COUNTS.values())
+
+#: A second administrator, whose changes the demo's user can approve.
+COLLEAGUE = "colleague"
 
 #: Both timers are short enough to watch, and long enough for a busy laptop that stalls a process for seconds.
 HEARTBEAT_INTERVAL_S = 5.0
@@ -74,8 +84,57 @@ class Demo:
             *_, last = client.stream(request)
         assert last.in_sync, f"{domain} did not sync with its parent"
 
-    def start_simulated_nodes(self, zone: str) -> None:
-        """Registers a zone's simulated nodes and starts their agents. The first four have the tag `radio`."""
+    def start_island_nodes(self) -> None:
+        """Registers the nodes of `ISLAND` and starts their agents."""
+        count = len(self._register_simulated_nodes(ISLAND))
+        self.federation.start_simulated_agents(ISLAND, count, SEED, "--scenario=upgrades")
+
+    def start_zone_nodes(self) -> None:
+        """Registers the nodes of `ZONE`, except for `HOST_NODE`, and starts their agents."""
+        federation, directory = self.federation, self.federation.directory / "zone-nodes"
+        directory.mkdir()
+
+        def configure(name: str, kind: Kind, **settings: object) -> None:
+            settings |= {
+                "node": name,
+                "controllers": federation.addresses(ZONE),
+                "state_dir": str(directory / name),
+                "tls": str(federation.enroll(ZONE, kind, name)),
+            }
+            (directory / f"{name}.toml").write_text(tomlkit.dumps(settings))
+
+        def register_appliance(node: str, tag: str, **labels: str) -> None:
+            spec = node_pb2.NodeSpec(
+                kind=node_pb2.NODE_KIND_GATEWAY,
+                tags=[tag],
+                labels=labels,
+                hardware=ApplianceHost(node).delivery_record(),
+            )
+            federation.create_nodes(ZONE, [node], spec)
+
+        federation.create_nodes(ZONE, [RELAY], node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_RELAY))
+        configure(RELAY, Kind.RELAY, listen=federation.relay_address(RELAY), report_interval_s=30)
+        for node in FERRIES:
+            register_appliance(node, "ferry")
+            configure(node, Kind.NODE, software_version=ApplianceHost(node).software_version)
+        for node in PAIR:
+            register_appliance(node, COMPONENT, pair=COMPONENT)
+            (files := directory / f"{node}-files").mkdir()
+            environment = {"DIRECTORY": str(files), "CHECK": CHECK_COMMAND}
+            component = {"updater": "files", "environment": environment, "healthy_s": 0.1}
+            configure(node, Kind.NODE, components={COMPONENT: component})
+        configure(SIMULATOR, Kind.RELAY)
+
+        command = [sys.executable, "-P", "-m", "tools.demo.zone_nodes"]
+        command += [str(directory), str(federation.certificates.authority(ZONE))]
+        federation.start_program("zone-nodes", command + self._register_simulated_nodes(ZONE))
+
+    def start_voyages(self) -> None:
+        """Lets the ferries leave port. Call it after they have reported, because some go offline at once."""
+        self.federation.processes["agent/zone-nodes"].process.send_signal(DEPARTURE_SIGNAL)
+
+    def _register_simulated_nodes(self, zone: str) -> list[str]:
+        """Registers a zone's simulated nodes and returns their names. The first four have the tag `radio`."""
         federation, edge = self.federation, node_pb2.NODE_KIND_EDGE
         names = node_names(f"{zone}-n", SIMULATED[zone])
         for site, tags, nodes in (
@@ -84,7 +143,7 @@ class Demo:
         ):
             spec = node_pb2.NodeSpec(kind=edge, tags=tags, labels={"site": site})
             federation.create_nodes(zone, nodes, spec)
-        federation.start_simulated_agents(zone, len(names), 1, "--scenario=upgrades")
+        return names
 
     def start_host_node(self) -> None:
         """Registers `HOST_NODE` and starts its agent, which serves its log file instead of systemd's journal."""
@@ -116,7 +175,7 @@ def running_demo(directory: Path, log: str) -> Iterator[Demo]:
         enrolling=[plan.domain for plan in plans],
         lease_ttl_s=LEASE_TTL_S,
         heartbeat_interval_s=HEARTBEAT_INTERVAL_S,
-        admins=[f"user:{SIMULATOR_USER}"],
+        admins=[f"user:{SIMULATOR_USER}", f"user:{COLLEAGUE}"],
     )
     with LinkProxy(federation.address(REGION)) as uplink:
         federation.parent_addresses[federation.plan(ZONE).controller] = [uplink.endpoint]

@@ -1,4 +1,4 @@
-"""Fills the demo with nodes, roles, drift, a rollout and a fictitious advisory."""
+"""Fills the demo with nodes, roles, drift, signed releases, rollouts, relationships and a fictitious advisory."""
 
 from __future__ import annotations
 
@@ -13,8 +13,11 @@ from pathlib import Path
 
 from souverix.cli.exit_codes import ExitCode
 from souverix.cli.main import run
-from souverix.v1 import node_pb2
-from tools.demo.federation import ISLAND, NODE_COUNT, ROOT, SIMULATED, ZONE, Demo
+from souverix.v1 import artifact_pb2, graph_pb2, node_pb2
+from tools.demo.federation import COLLEAGUE, ISLAND, NODE_COUNT, NODE_COUNTS, ROOT, ZONE, Demo
+from tools.demo.ferries import FERRIES
+from tools.demo.releases import BAD_VERSION, COMPONENT, GOOD_VERSION, Signers
+from tools.demo.zone_nodes import PAIR
 from tools.lab.layout import OPERATOR
 from tools.lab.waiting import wait_until
 
@@ -23,6 +26,14 @@ VIEWER = "viewer"
 
 ADVISORY = "x_SAMPLE-0001"
 ROLLOUT = f"{ZONE}/gateway"
+FAILED_ROLLOUT = f"{ZONE}/{COMPONENT}"
+WAITING_ROLLOUT = f"{ZONE}/ferries"
+
+#: The standby is the canary of `FAILED_ROLLOUT`.
+ACTIVE, STANDBY = PAIR
+
+#: Signalling relationships, as (from, to). The ferry's changes its health during the voyage.
+SIGNALLING = ((f"{ZONE}-n01", ACTIVE), (f"{ZONE}-n01", STANDBY), (FERRIES[0], ACTIVE))
 
 
 def populate(demo: Demo) -> None:
@@ -38,29 +49,37 @@ def populate(demo: Demo) -> None:
     # The island learns its place in the tree from its first bundle.
     federation.wait_for_leader(ISLAND)
     _carry_bundle(demo, ROOT, ISLAND)
-    for zone in (ISLAND, ZONE):
+    for zone, start_nodes in ((ISLAND, demo.start_island_nodes), (ZONE, demo.start_zone_nodes)):
         federation.wait_for_authority(zone)
         ctl(
             f"--context {zone} create policy {zone}/radio --node-tag radio"
             " --config app:channel=6 --config app:power=20 --yes"
         )
-        demo.start_simulated_nodes(zone)
+        start_nodes()
     demo.start_host_node()
+    _publish_releases(demo)
+    _create_relationships(demo)
 
     for zone in (ISLAND, ZONE):
         _cause_drift(demo, zone)
     _carry_bundle(demo, ISLAND, ROOT)
     _wait_for_reports(demo, ROOT, NODE_COUNT)
+    demo.start_voyages()
     # The rollout leaves out the radio nodes, because an update would also correct their drift.
     ctl(
         f"create policy {ROLLOUT} --version app=souverix-rempart-1.5.0 --node-tag depot"
         " --wave 25% --wave 50% --max-unavailable 1 --soak-time 20s --yes"
     )
+    ctl(
+        f"--context {COLLEAGUE} create policy {WAITING_ROLLOUT} --node-tag ferry"
+        " --config app:codec=opus --wave 30% --soak-time 5s --needs-approval --yes"
+    )
     # The root now knows which advisories the island needs.
     _carry_bundle(demo, ROOT, ISLAND)
+    _cause_rollback(demo)
 
 
-def ctl(line: str, *paths: Path) -> str:
+def ctl(line: str, *paths: Path | str) -> str:
     """Runs the CLI with the arguments in `line` and `paths`, and returns its output.
 
     The CLI runs in this process, which saves a Python start-up per call. Raises `AssertionError` if it fails.
@@ -74,9 +93,59 @@ def ctl(line: str, *paths: Path) -> str:
     return output.getvalue()
 
 
+def _publish_releases(demo: Demo) -> None:
+    """Requires attestation in the zone, publishes signed firmware and software, and deploys the good version."""
+    ctl(f"--context {ZONE} set attestation-policy {ZONE} --pin kernel --pin os.release")
+    signers = Signers()
+    policy = artifact_pb2.SupplyPolicy(
+        name=f"domains/{ZONE}/supply-policy", spec=signers.supply_policy()
+    )
+    with demo.federation.client(ZONE) as client:
+        client.call(artifact_pb2.UpdateSupplyPolicyRequest(policy=policy))
+        client.call(
+            artifact_pb2.CreateArtifactRequest(
+                domain=ZONE, artifact_id="edgebox-firmware", spec=signers.build_firmware()
+            )
+        )
+    for version in (GOOD_VERSION, BAD_VERSION):
+        ctl(
+            f"--context {ZONE} create artifact {ZONE}/{COMPONENT}-{version.replace('.', '-')}"
+            f" --kind files --component {COMPONENT} --component-version {version}",
+            *signers.build_release(version, demo.federation.directory / "releases" / version),
+        )
+    ctl(
+        f"--context {ZONE} create policy {FAILED_ROLLOUT} --node-tag {COMPONENT}"
+        f" --version {COMPONENT}={GOOD_VERSION} --yes"
+    )
+
+
+def _create_relationships(demo: Demo) -> None:
+    with demo.federation.client(ZONE) as client:
+        for source, target in SIGNALLING:
+            spec = graph_pb2.RelationshipSpec(
+                from_node=source, to_node=target, type=graph_pb2.EDGE_TYPE_SIGNALING
+            )
+            client.call(
+                graph_pb2.CreateRelationshipRequest(
+                    domain=ZONE, relationship_id=f"{source}-to-{target}", spec=spec
+                )
+            )
+
+
+def _cause_rollback(demo: Demo) -> None:
+    """Makes the pair a redundancy group, and starts a rollout that fails on the standby a few seconds later."""
+    _wait_for_no_nodes(demo, ZONE, f"tags:{COMPONENT} AND drift.state != IN_SPEC")
+    # Declared only now, so that both members install their first version at the same time.
+    ctl(f"--context {ZONE} set domain {ZONE} --redundancy-label pair --yes")
+    ctl(
+        f"--context {ZONE} set policy {FAILED_ROLLOUT} --version {COMPONENT}={BAD_VERSION}"
+        f" --wave 'standby: id = {STANDBY}' --soak-time 5s --yes"
+    )
+
+
 def _cause_drift(demo: Demo, zone: str) -> None:
     """Reconfigures a zone's radio nodes by hand. They keep drifting until the user enables drift correction."""
-    _wait_for_reports(demo, zone, SIMULATED[zone] + (zone == ZONE))
+    _wait_for_reports(demo, zone, NODE_COUNTS[zone])
     _wait_for_no_nodes(demo, zone, "tags:radio AND drift.state != IN_SPEC")
     ctl(
         f"--context {zone} command apply-config --domain {zone} --filter tags:radio"

@@ -13,7 +13,7 @@ from typing import IO
 import click
 import tomlkit
 
-from tools.demo.federation import ROOT, Demo
+from tools.demo.federation import COLLEAGUE, ROOT, Demo
 from tools.demo.sample_data import VIEWER
 from tools.lab.processes import TOOLS
 
@@ -43,10 +43,10 @@ def locked_env_file() -> Iterator[IO[str]]:
 
 
 def write_contexts(demo: Demo) -> Path:
-    """Writes the CLI contexts, one per domain and one for the read-only user. Returns the file's path."""
+    """Writes the CLI contexts, one per domain and one for each other user. Returns the file's path."""
     federation = demo.federation
     contexts = {plan.domain: federation.context(plan.domain) for plan in federation.plans}
-    contexts[VIEWER] = federation.context(ROOT, VIEWER)
+    contexts |= {user: federation.context(ROOT, user) for user in (VIEWER, COLLEAGUE)}
     tables = {
         name: {"server": context.server, "tls": context.tls} for name, context in contexts.items()
     }
