@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
 import os
 import re
 import subprocess
 import tempfile
+import time
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -158,13 +158,13 @@ def _check_voyages(client: Client) -> None:
     missing = set(ConnectivityMode.values()) - {ConnectivityMode.CONNECTIVITY_MODE_UNSPECIFIED}
     for ferry in FERRIES:
         request = controller_pb2.ListLogEventsRequest(domain=ZONE, resource=f"nodes/{ferry}")
-        events = client.fetch_all(request).events
-        transitions = [event for event in events if event.value.HasField("link_state")]
-        for later, event in itertools.pairwise(transitions):
-            link = event.value.link_state
-            duration_s = later.write_time.seconds - event.write_time.seconds
-            if link.relay == RELAY and duration_s >= VISIBLE_S:
-                missing.discard(link.mode)
+        end_s = time.time()
+        for event in client.fetch_all(request).events:  # Newest first.
+            if event.value.HasField("link_state"):
+                link, start_s = event.value.link_state, event.write_time.seconds
+                if link.relay == RELAY and end_s - start_s >= VISIBLE_S:
+                    missing.discard(link.mode)
+                end_s = start_s
     assert not missing, f"no ferry has shown {sorted(map(ConnectivityMode.Name, missing))}"
 
 

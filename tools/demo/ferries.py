@@ -37,7 +37,7 @@ class Leg:
 
 VOYAGE = (
     Leg(),  # LIVE
-    Leg(round_trip_s=1.6),  # DELAYED, over a satellite
+    Leg(round_trip_s=2.7),  # DELAYED, once the smoothed round-trip time exceeds a second
     Leg(has_coverage=False),  # AUTONOMOUS
     Leg(replay_bytes_per_s=300),  # RETURNING until the first chunk arrives, then REPLAYING
     Leg(has_power=False),  # DISCONNECTED
