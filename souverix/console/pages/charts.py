@@ -29,7 +29,7 @@ def draw_mode_bar(counts: Iterable[ModeCount]) -> Markup:
         f"{MODES[mode].label} {format_percent(count, total)}" for mode, count in mode_counts
     )
     return _draw_bar(
-        [(_mode_css_class(mode), count) for mode, count in mode_counts], text or "no nodes"
+        [(MODES[mode].css_class, count) for mode, count in mode_counts], text or "no nodes"
     )
 
 
@@ -50,16 +50,6 @@ def draw_progress_bar(done: int, failed: int, in_progress: int, total: int) -> M
         ("left", remaining_count),
     ]
     return _draw_bar(segments, f"{done} of {total} updated, {failed} failed")
-
-
-def draw_replay_bar(applied: int, received: int, total: int) -> Markup:
-    """Draws the replay progress of a node's backlog, with segments for applied, received and outstanding reports."""
-    unapplied_count = max(0, received - applied)
-    remaining_count = max(0, total - applied - unapplied_count)
-    segments = [("done", applied), ("arrived", unapplied_count), ("left", remaining_count)]
-    return _draw_bar(
-        segments, f"{applied} of {total} reports applied, {unapplied_count} more received"
-    )
 
 
 def draw_fraction_bar(part: int, whole: int) -> Markup:
@@ -133,7 +123,3 @@ def _draw_bar(segments: Sequence[tuple[str, float]], label: str) -> Markup:
         f'<svg class="bar" viewBox="0 0 {WIDTH} 24" preserveAspectRatio="none" role="img"'
         f' aria-label="{escape(label)}">{rectangles}</svg>'
     )
-
-
-def _mode_css_class(mode: int) -> str:
-    return f"mode-{MODES[mode].label.replace(' ', '-')}"

@@ -17,7 +17,7 @@ from urllib.parse import parse_qsl
 
 from souverix import v1
 from souverix.client import Client
-from souverix.console.pages.node import DECLARED_ASPECTS, HISTORY_KINDS
+from souverix.console.pages.node_timeline import DECLARED_ASPECTS, HISTORY_KINDS
 from souverix.v1 import artifact_pb2, node_pb2
 
 #: The messages and enums of the API.
@@ -69,6 +69,13 @@ class Figures:
         reply = self._ask("GetDomain", name=f"domains/{domain}", view="DOMAIN_VIEW_SUMMARY")
         return attrgetter(field)(reply.domain)
 
+    def site(self, field: str) -> Any:
+        return attrgetter(field)(self._ask("GetSite"))
+
+    def sync_debt(self, node: str, field: str) -> Any:
+        connectivity = self._ask("GetNode", name=f"nodes/{node}").node.connectivity
+        return attrgetter(field)(connectivity.sync_debt)
+
     def lag(self, domain: str, start: str, end: str) -> Any:
         points = self._ask("GetDomainLag", domain=domain).points
         within = (each for each in points if int(start) <= each.start_time.seconds < int(end))
@@ -83,6 +90,15 @@ class Figures:
             for each in ([rollout.waves[int(wave)]] if wave else rollout.waves)
             for state, count in each.ListFields()
             if state.name in field.split("+") or (field == "all" and "domains" not in state.name)
+        )
+
+    def rollout_progress(self, name: str, row: str, field: str = "", wave: str = "") -> Any:
+        progress = self._ask("ExplainRollout", name=name).progress[int(row)]
+        if not field:
+            return progress.domain_count
+        counts = progress.waves[int(wave)].ListFields()
+        return sum(
+            count for state, count in counts if field == "all" or state.name in field.split("+")
         )
 
     def package(self, domain: str, purl: str, field: str, version: str = "") -> Any:
@@ -188,9 +204,12 @@ class Figures:
             self._rows(_LISTS.get(name, "List" + name.title().replace("-", "")), **parameters)
         )
 
-    def attention(self, domain: str, state: str = "") -> int:
+    def attention(self, domain: str, state: str = "", kind: str = "") -> int:
         states = ("ATTENTION_STATE_ACKNOWLEDGED", "ATTENTION_STATE_SNOOZED") if state else ()
-        return len(self._rows("ListAttentionItems", domain, states=states))
+        kinds = (
+            [f"ATTENTION_KIND_{kind.upper().replace('-', '_').replace(' ', '_')}"] if kind else []
+        )
+        return len(self._rows("ListAttentionItems", domain, states=states, kinds=kinds))
 
     def conflicts(self, domain: str, state: str = "") -> int:
         states = ["CONFLICT_STATE_RESOLVED" if state else "CONFLICT_STATE_OPEN"]
