@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import time
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, replace
 from typing import Any
@@ -49,7 +50,7 @@ VOYAGE = (
 LEG_S = 60.0
 
 #: Enough reports for three replay chunks, so that the replay has visible progress.
-BACKLOG_REPORTS = 45
+BACKLOG_REPORTS = 100
 
 FERRIES = tuple(f"ferry-{number}" for number in range(1, len(VOYAGE) + 1))
 
@@ -73,8 +74,9 @@ class Ferry:
             await self._start_agent()
             await departure.wait()
             for leg in itertools.islice(itertools.cycle(VOYAGE), first_leg, None):
+                end_s = time.monotonic() + LEG_S
                 await self._start_leg(leg)
-                await asyncio.sleep(LEG_S)
+                await asyncio.sleep(end_s - time.monotonic())
 
     async def _start_leg(self, leg: Leg) -> None:
         previous, self._leg = self._leg, leg
