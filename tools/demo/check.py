@@ -54,6 +54,11 @@ def check_demo(demo: Demo, suggestions: Sequence[str]) -> None:
     Commands run back to back and are never retried, as when a user pastes them.
     """
     eventually(lambda: _check_sample_data(demo))
+    # These results last, so they are checked after the rollout's transient soak.
+    with demo.federation.client(ROOT, VIEWER) as client:
+        eventually(lambda: _check_pair(client))
+        eventually(lambda: _check_custody(_get_node(client, ACTIVE)))
+    eventually(_check_stopped_rollouts)
     home = httpx.get(demo.console_url(), follow_redirects=True, timeout=DEADLINE_S, trust_env=False)
     assert ISLAND in home.text, f"the console does not show the fleet: HTTP {home.status_code}"
 
@@ -95,8 +100,6 @@ def _check_sample_data(demo: Demo) -> None:
     )
     with demo.federation.client(ROOT, VIEWER) as client:
         domains = client.fetch_all(summaries).domains
-        _check_pair(client)
-        _check_custody(_get_node(client, ACTIVE))
     heat_map = {domain.id: count_drifting(domain, "configuration") for domain in domains}
     assert all(heat_map.get(plan.domain) for plan in TREE), f"the heat map has gaps: {heat_map}"
 
@@ -104,13 +107,15 @@ def _check_sample_data(demo: Demo) -> None:
         found = ctl(f"--context {domain} get vulnerabilities")
         assert re.search(rf"{ADVISORY} +HIGH +AFFECTED", found), f"no advisory at {domain}: {found}"
 
-    for rollout, state in ((FAILED_ROLLOUT, "PAUSED"), (WAITING_ROLLOUT, "WAITING")):
-        status = ctl(f"get rollout {rollout}")
-        assert state in status, f"{rollout} is not {state}: {status}"
-
     status = ctl(f"rollout status {ROLLOUT}")
     assert re.search(rf"{ZONE}-n\d+ .* SOAKING", status), f"no node has been updated: {status}"
     assert f"node={HOST_NODE}" in ctl(f"logs {HOST_NODE}"), f"{HOST_NODE} has no log"
+
+
+def _check_stopped_rollouts() -> None:
+    for rollout, state in ((FAILED_ROLLOUT, "PAUSED"), (WAITING_ROLLOUT, "WAITING")):
+        status = ctl(f"get rollout {rollout}")
+        assert state in status, f"{rollout} is not {state}: {status}"
 
 
 def _check_pair(client: Client) -> None:
