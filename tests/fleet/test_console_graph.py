@@ -5,10 +5,9 @@ from __future__ import annotations
 import html
 import re
 
-from tests.fleet.wide import add_regions
-
 from tests.fleet.console import console_page
 from tests.fleet.fleet import Fleet
+from tests.fleet.wide import add_regions
 from tests.process.console.consoles import text_of
 
 

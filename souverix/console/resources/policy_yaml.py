@@ -95,7 +95,7 @@ def diff_texts(old_text: str, new_text: str) -> list[str]:
 
 def _count_skippable_lines(old: Sequence[str], new: Sequence[str]) -> int:
     """Counts the equal leading lines that a diff does not need as context."""
-    equal_count = sum(takewhile(bool, map(operator.eq, old, new)))
+    equal_count: int = sum(takewhile(bool, map(operator.eq, old, new)))
     return max(0, equal_count - _CONTEXT_LINES)
 
 

@@ -63,7 +63,7 @@ class Colouring(NamedTuple):
         """Every shade that a node can have."""
         return [*self.shades, UNKNOWN]
 
-    def count(self, branch: Branch) -> dict[Shade, int]:
+    def count_nodes(self, branch: Branch) -> dict[Shade, int]:
         """Returns the non-zero counts of a branch's nodes, in the order of the legend."""
         known = self.count_known(branch)
         counts = {shade: known.get(shade, 0) for shade in self.shades}
@@ -72,7 +72,7 @@ class Colouring(NamedTuple):
 
     def shade(self, node: Branch) -> Shade:
         """Returns the shade of a single node or relay."""
-        return next(iter(self.count(node)), UNKNOWN)
+        return next(iter(self.count_nodes(node)), UNKNOWN)
 
 
 def create_colouring(colour: str, root: Branch) -> Colouring:
@@ -91,7 +91,7 @@ def create_colouring(colour: str, root: Branch) -> Colouring:
 
 
 def _colour_by_enum(list_field: str, enum_field: str, shades: Mapping[int, Shade]) -> Colouring:
-    def count(branch: Branch) -> dict[Shade, int]:
+    def count_nodes(branch: Branch) -> dict[Shade, int]:
         return {
             shades.get(getattr(entry, enum_field), UNKNOWN): entry.node_count
             for entry in getattr(branch.nodes, list_field)
@@ -108,7 +108,7 @@ def _colour_by_version(root: Branch) -> Colouring:
         for version, symbol in zip(versions, _VERSION_SYMBOLS, strict=False)
     }
 
-    def count(branch: Branch) -> dict[Shade, int]:
+    def count_nodes(branch: Branch) -> dict[Shade, int]:
         counts = {_OTHER_VERSIONS: branch.nodes.versions.other_node_count}
         for entry in branch.nodes.versions.values:
             shade = shades.get(entry.value, _OTHER_VERSIONS)

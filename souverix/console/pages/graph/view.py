@@ -117,14 +117,14 @@ class GraphView:
     def count_selection(self) -> dict[str, dict[Shade, int]]:
         """Returns the selection's node counts in every colouring that has data."""
         return {
-            colour: create_colouring(colour, self.tree.root).count(self.selection)
+            colour: create_colouring(colour, self.tree.root).count_nodes(self.selection)
             for colour in COLOURS
             if self.selection and (colour != "rollout" or self.state.rollout)
         }
 
     def draw_bar(self, branch: Branch) -> Markup:
         """Draws a stacked bar of a branch's nodes by shade."""
-        counts = self.colouring.count(branch).items()
+        counts = self.colouring.count_nodes(branch).items()
         return draw_share_bar([(shade.css_class, shade.label, count) for shade, count in counts])
 
     @staticmethod
