@@ -91,7 +91,7 @@ def create_colouring(colour: str, root: Branch) -> Colouring:
 
 
 def _colour_by_enum(list_field: str, enum_field: str, shades: Mapping[int, Shade]) -> Colouring:
-    def count_nodes(branch: Branch) -> dict[Shade, int]:
+    def count(branch: Branch) -> dict[Shade, int]:
         return {
             shades.get(getattr(entry, enum_field), UNKNOWN): entry.node_count
             for entry in getattr(branch.nodes, list_field)
@@ -108,7 +108,7 @@ def _colour_by_version(root: Branch) -> Colouring:
         for version, symbol in zip(versions, _VERSION_SYMBOLS, strict=False)
     }
 
-    def count_nodes(branch: Branch) -> dict[Shade, int]:
+    def count(branch: Branch) -> dict[Shade, int]:
         counts = {_OTHER_VERSIONS: branch.nodes.versions.other_node_count}
         for entry in branch.nodes.versions.values:
             shade = shades.get(entry.value, _OTHER_VERSIONS)
