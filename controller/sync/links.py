@@ -521,11 +521,12 @@ class Links:
         `report_delay_s` is the peer's maximum delay in reporting a change. Returns None if the link has not caught up
         since this process started.
         """
-        periods = list(self._in_sync_periods.get(self._find_peer_towards(controller), ()))
         driver = self._next_hop(controller)
-        if driver is not None and driver.in_sync_period is not None:
-            periods.append(driver.in_sync_period)
-        return known_until_s(periods, report_delay_s)
+        period = driver.in_sync_period if driver is not None else None
+        if period is not None and period.duration_s >= report_delay_s:
+            return period.until_s - report_delay_s
+        earlier_periods = self._in_sync_periods.get(self._find_peer_towards(controller), ())
+        return known_until_s(earlier_periods, report_delay_s)
 
     async def forward(self, controller: str, method: str, request: bytes, caller: Caller) -> bytes:
         """Forwards the serialised `request` for `method` to `controller`. See `WriteForwarder.forward`."""

@@ -473,6 +473,9 @@ class Freshness:
             return False
         if self._blocked_reporters and self.explain_stall(domain):
             return False
+        if len(hops) == 1 and (live_view := self._live_view) and self._leader_since_ms is None:
+            since_s = live_view.reach.in_sync_since_s(hops[0].far)
+            return since_s is not None and since_s <= live_view.now_s
         # An intermediate link must have been up for long enough to vouch for the links behind it.
         delay_s = self._report_delay_s(len(hops) - 2) if len(hops) > 2 else 0
         if intact_since_ms > self.now_ms - delay_s * 1000:
