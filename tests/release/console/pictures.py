@@ -1,41 +1,43 @@
-"""`python -m tests.release.console.pictures DIRECTORY`: makes pictures of the console.
+"""`python -m tests.release.console.pictures DIRECTORY`: takes screenshots of the console.
 
-Those of the documentation go to `docs/pictures`. Each kind of page goes to DIRECTORY: in both themes, on a
-wide screen and on a phone.
+The documentation's screenshots go to `docs/pictures`. DIRECTORY receives each kind of page in both themes, at laptop and
+phone widths.
 """
 
 from __future__ import annotations
 
+import os
 import re
 import sys
 import tempfile
 from pathlib import Path
 
-from playwright.sync_api import Browser
+from playwright.sync_api import Browser, expect
 
 from tests.process.console.stage import (
     ADMIN,
     HARBOUR,
     HARBOUR_ADMIN,
     MINE_ADMIN,
-    NODE,
     RELAY,
     Stage,
     staged,
 )
 from tests.process.console.windows import opened
 from tests.release.console.crawl import crawl, samples
+from tools.demo.federation import ZONE, running_demo
+from tools.demo.releases import COMPONENT
+from tools.demo.sample_data import FAILED_ROLLOUT, STANDBY, ctl, populate
+from tools.demo.shell import write_contexts
 from tools.lab.browser import PHONE, WIDE, chromium
+from tools.lab.waiting import wait_until
 
 DOCS = Path(__file__).parents[3] / "docs" / "pictures"
 
-#: Who looks at which page, for each picture of the documentation.
+#: The user and the URL of each screenshot that shows the test federation.
 PICTURES = {
-    "fleet": (ADMIN, "/"),
     "graph": (ADMIN, f"/?colour=drift&outline=policy&boundary=outdoor&selected=nodes/{RELAY}"),
     "site": (MINE_ADMIN, "/"),
-    "node": (HARBOUR_ADMIN, f"/nodes/{NODE}"),
-    "rollout": (HARBOUR_ADMIN, f"/domains/{HARBOUR}/jobs/recalibrate"),
     "form": (
         HARBOUR_ADMIN,
         f"/do/create-policy?domain={HARBOUR}&id=winter&node-tag=outdoor&version=app=1.5.0",
@@ -51,6 +53,26 @@ def illustrate_docs(browser: Browser, stage: Stage) -> None:
             page.screenshot(path=DOCS / f"{name}.png", animations="disabled")
 
 
+def illustrate_demo(browser: Browser, directory: Path) -> None:
+    """Takes screenshots of the demo's rollback, and then of its overview during a partition."""
+    with running_demo(directory, "etcd") as demo:
+        os.environ["SOUVERIX_CONTEXTS"] = str(write_contexts(demo))
+        populate(demo)
+        wait_until(lambda: "PAUSED" in ctl(f"get rollout {FAILED_ROLLOUT}"), "the rollback")
+        with opened(browser, demo.console_url()) as page:
+            page.set_viewport_size(WIDE)
+            for name, address in (
+                ("node", f"/nodes/{STANDBY}"),
+                ("rollout", f"/domains/{ZONE}/rollouts/{COMPONENT}"),
+            ):
+                page.goto(address)
+                page.screenshot(path=DOCS / f"{name}.png", animations="disabled")
+            demo.uplink.cut()
+            page.goto("/")
+            expect(page.get_by_text("unreachable for").first).to_be_visible()
+            page.screenshot(path=DOCS / "fleet.png", animations="disabled")
+
+
 def picture_pages(browser: Browser, stage: Stage, directory: Path) -> None:
     with opened(browser, stage.console()) as page:
         for address in samples(crawl(stage.http())):
@@ -64,10 +86,12 @@ def picture_pages(browser: Browser, stage: Stage, directory: Path) -> None:
 
 
 if __name__ == "__main__":
-    with (
-        tempfile.TemporaryDirectory(prefix="souverix-pictures-") as scratch,
-        staged(Path(scratch)) as running,
-        chromium() as window,
-    ):
-        illustrate_docs(window, running)
-        picture_pages(window, running, Path(sys.argv[1]))
+    with chromium() as window:
+        with tempfile.TemporaryDirectory(prefix="souverix-pictures-") as scratch:
+            illustrate_demo(window, Path(scratch))
+        with (
+            tempfile.TemporaryDirectory(prefix="souverix-pictures-") as scratch,
+            staged(Path(scratch)) as running,
+        ):
+            illustrate_docs(window, running)
+            picture_pages(window, running, Path(sys.argv[1]))
