@@ -41,8 +41,6 @@ def get_domain_mode(
 
     When a site loses its parent, the site is the autonomous side, and the state of the upstream domains is unknown.
     """
-    if domain.HasField("replay"):
-        return _get_replay_mode(domain.replay)
     if domain.HasField("unreachable_since_time") and is_upstream(domain, site):
         return connectivity_pb2.CONNECTIVITY_MODE_UNSPECIFIED
     return domain.controller_mode
@@ -50,8 +48,10 @@ def get_domain_mode(
 
 def get_site_mode(site: controller_pb2.GetSiteResponse) -> int:
     """Returns the mode of the serving controller's link to its parent, or UNSPECIFIED if nothing interrupts it."""
+    if site.replay.replayed_events:
+        return connectivity_pb2.CONNECTIVITY_MODE_REPLAYING
     if site.HasField("replay"):
-        return _get_replay_mode(site.replay)
+        return connectivity_pb2.CONNECTIVITY_MODE_RETURNING
     if site.HasField("next_sync_time"):
         return connectivity_pb2.CONNECTIVITY_MODE_EDGE_CACHED
     if site.HasField("unreachable_since_time"):
@@ -63,9 +63,3 @@ def get_last_seen_time(connectivity: connectivity_pb2.Connectivity) -> Timestamp
     """Returns an offline node's last contact: as measured by its own controller, or else as recorded."""
     is_measured = connectivity.HasField("last_seen_time")
     return connectivity.last_seen_time if is_measured else connectivity.link.last_seen_time
-
-
-def _get_replay_mode(replay: connectivity_pb2.SyncReplay) -> int:
-    if replay.replayed_events:
-        return connectivity_pb2.CONNECTIVITY_MODE_REPLAYING
-    return connectivity_pb2.CONNECTIVITY_MODE_RETURNING

@@ -144,7 +144,7 @@ async def _include_domain(client: AsyncClient, navigation: Navigation, domain: s
 async def load_menu_counts(client: AsyncClient, domain: str) -> dict[str, str]:
     """Returns the badge count for each menu entry in a domain's subtree.
 
-    Zero counts are omitted, and unknown counts are "?". If a subdomain is disconnected, the counts include its last
+    Zero counts are omitted, and unknown counts are "?". If a subdomain is out of sync, the counts include its last
     known values, so they end with "*" and are shown even if they are zero. Returns an empty dictionary if an RPC fails.
     """
     with suppress(ClientError):

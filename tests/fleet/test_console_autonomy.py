@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from datetime import UTC, datetime
 
-from souverix.v1 import controller_pb2, domain_pb2
+from souverix.v1 import connectivity_pb2, controller_pb2, domain_pb2, graph_pb2
 from tests.fleet.console import console_page
 from tests.fleet.fleet import Controller, Fleet
 from tests.fleet.replication import create_nodes, create_policy
@@ -81,6 +81,20 @@ def test_both_sides_show_the_replay_and_estimate_its_end(fleet: Fleet) -> None:
     for page in (read_zone(fleet), read_zone(fleet, zone)):
         assert "↻ replaying" in page
         assert re.search(r"Replay done in [<\d ]+m [\d,]+ of [\d,]+ events", page)
+    overview = text_of(console_page(fleet, "/")).partition("Nodes ●")[0]
+    assert "continuous catching up" in overview
+    assert not re.search("disconnected domains|unreachable|out of contact", overview)
+    replaying, api = connectivity_pb2.CONNECTIVITY_MODE_REPLAYING, fleet.root.api
+    basic = api.GetDomain(domain_pb2.GetDomainRequest(name="domains/zone")).domain
+    assert basic.controller_mode == replaying
+    graph = api.GetGraph(graph_pb2.GetGraphRequest(root="controllers/zone-control"))
+    assert {each.name: each.mode for each in graph.vertices}[
+        "controllers/zone-control"
+    ] == replaying
+    outline = graph_pb2.GetGroupedGraphRequest(
+        domain="zone", include_subtree=True, outline=graph_pb2.GraphOutline()
+    )
+    assert api.GetGroupedGraph(outline).entries[0].status == graph_pb2.DOMAIN_STATUS_LAGGING
 
     fleet.advance(seconds=replay.estimated_end_time.seconds - datetime.now(UTC).timestamp() + 15)
     assert not fleet.root.api.GetDomain(request).domain.HasField("replay")

@@ -26,9 +26,7 @@ def install(host: Host) -> None:
     host.run_on_leader(OutageRecorder(replica))
     host.run_on_leader(NameCollisionReconciler(replica))
     host.run_always(ConfigMismatchReporter(replica))
-    domains = DomainMethods(
-        replica, peers, lags, counts, host.pending_changes, host.links.measure_child_replay
-    )
+    domains = DomainMethods(replica, peers, lags, counts, host.pending_changes)
     host.provide(DomainSource(domains.create_reader))
     host.serve(
         domain_pb2,

@@ -16,7 +16,6 @@ from collections.abc import (
     Sequence,
 )
 from dataclasses import dataclass, field, replace
-from functools import cache
 from typing import Any
 
 from controller.auth.caller import Caller
@@ -31,7 +30,7 @@ from controller.features.domains.summaries import DomainSummaryBuilder
 from controller.fleet.desired.effective import get_policies_on_path
 from controller.fleet.provenance import describe_manual_deletion
 from controller.fleet.state_view import StateView, committed_state, get_authority_table, timestamp
-from controller.fleet.twin.connectivity import build_replay_message
+from controller.fleet.twin.connectivity import build_replay_message, controller_mode
 from controller.fleet.twin.domain import (
     DOMAIN_ASPECTS,
     check_domain,
@@ -73,7 +72,6 @@ from federation.events.aspects import AUTHORITY, DOMAIN_SPEC, EXISTENCE
 from federation.state.applied import AppliedCommit
 from federation.state.name_collisions import find_domains_with_collision
 from federation.state.state import FederationState
-from federation.sync.replay import ReplayProgress
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.transfers import (
     authority_key,
@@ -103,8 +101,6 @@ class DomainReader:
     baselines: Mapping[str, NodeCounts] = field(default_factory=dict)
     #: The results of `PendingChanges.count`, by `AirGap.domain`.
     changes: Mapping[str, connectivity_pb2.AirGap] = field(default_factory=dict)
-    #: Returns the progress of a child controller's replay, if any.
-    measure_replay: Callable[[str], ReplayProgress | None] | None = None
 
     def read(self, domain: str) -> domain_pb2.Domain | None:
         """Returns a domain, or None if it is deleted, retired or unknown, or if none of its nodes match the filter."""
@@ -122,7 +118,7 @@ class DomainReader:
             resource.lag.CopyFrom(to_lag_message(lag))
         if (changes := self.changes.get(resource.air_gap.domain)) is not None:
             resource.air_gap.MergeFrom(changes)
-        if (progress := self._find_replay(domain)) is not None:
+        if self.summaries is not None and (progress := self.freshness.measure_replay(domain)):
             resource.replay.CopyFrom(build_replay_message(progress, self.freshness.now_ms))
         baseline = self.baselines.get(domain)
         if baseline is not None:
@@ -152,14 +148,8 @@ class DomainReader:
         )
         air_gap = self.freshness.find_air_gap_or_uplink(domain)
         changes = air_gap and self.changes.get(air_gap.hop.domain)
-        is_replaying = self._find_replay(domain) is not None
-        return node_summaries, self.freshness.is_reachable(domain), air_gap, changes, is_replaying
-
-    def _find_replay(self, domain: str) -> ReplayProgress | None:
-        if self.measure_replay is None or self.freshness.unreachable_since_ms(domain) is None:
-            return None
-        controller = find_serving_controller(committed_state(self.state_view), domain)
-        return self.measure_replay(controller)
+        link = self.freshness.is_reachable(domain), controller_mode(domain, self.freshness)
+        return node_summaries, link, air_gap, changes
 
 
 class DomainView:
@@ -253,11 +243,9 @@ class DomainMethods(ServicePart):
         lags: LagRecorder,
         counts: NodeCountRecorder,
         pending_changes: PendingChanges | None = None,
-        measure_replay: Callable[[str], ReplayProgress | None] | None = None,
     ) -> None:
         super().__init__(replica)
         self._pending_changes = pending_changes
-        self._measure_replay = measure_replay
         self._peers = peers
         self._lags = lags
         self._counts = counts
@@ -531,16 +519,7 @@ class DomainMethods(ServicePart):
         summaries = await self._summary_builder.build_current(request, domains, is_visible)
         lags, baselines = self._lags.latest, self._counts.baselines
         changes = await self._count_changes(domains, summaries.freshness)
-        return DomainReader(
-            self._state,
-            summaries.freshness,
-            summaries,
-            lags,
-            baselines,
-            changes,
-            # One controller can serve many domains, and a measurement visits all its streams.
-            cache(self._measure_replay) if self._measure_replay else None,
-        )
+        return DomainReader(self._state, summaries.freshness, summaries, lags, baselines, changes)
 
     async def _count_changes(
         self, domains: Sequence[str], freshness: Freshness

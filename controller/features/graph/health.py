@@ -183,6 +183,8 @@ class EdgeEvaluator:
             )
             if unreachable is not None:
                 return unreachable
+        if self.freshness.measure_replay(hop.domain) is not None:
+            return HealthCondition(HealthState.DEGRADED, f"{child} is replaying its backlog")
         since_ms = self.freshness.get_link_down_since_ms(hop)
         if (
             since_ms is not None
@@ -204,7 +206,9 @@ class EdgeEvaluator:
         if since_ms is None:
             return None
         reason = "is unreachable"
-        if self.freshness.schedules(domain):
+        if self.freshness.measure_replay(domain) is not None:
+            reason = "is catching up"
+        elif self.freshness.schedules(domain):
             reason = "is waiting for its next scheduled sync"
         elif self.freshness.is_air_gapped(domain):
             reason = "is air-gapped"

@@ -53,14 +53,15 @@ def find_statuses(
 
     unreachable = set(freshness.unreachable_domains(list(domains)))
     between_syncs = set(filter(freshness.is_between_syncs, unreachable))
+    replaying = set(filter(freshness.measure_replay, unreachable - between_syncs))
     unhealthy = having(count("health", RUNTIME_HEALTH_DEGRADED, RUNTIME_HEALTH_FAILED))
     offline = having(count("mode", Mode.AUTONOMOUS, Mode.DISCONNECTED))
     conditions: dict[DomainStatus, Iterable[str]] = {
-        DomainStatus.DISCONNECTED: unreachable - between_syncs,
+        DomainStatus.DISCONNECTED: unreachable - between_syncs - replaying,
         DomainStatus.CONFLICTED: summaries.conflicts,
         DomainStatus.UNHEALTHY: unhealthy | having(count("phase", LIFECYCLE_PHASE_QUARANTINED)),
         DomainStatus.NODES_OFFLINE: offline - unreachable,
-        DomainStatus.LAGGING: lagging,
+        DomainStatus.LAGGING: replaying.union(lagging),
         DomainStatus.DRIFTING: having(count("drift_state", DRIFT_STATE_DRIFTING)),
         DomainStatus.BETWEEN_SYNCS: between_syncs,
         DomainStatus.UNKNOWN: having(totals.count_unconfirmed_by_domain("health")),

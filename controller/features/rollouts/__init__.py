@@ -22,10 +22,7 @@ def install(host: Host) -> None:
     """Registers RolloutService and JobService, and runs the rollout engine on the leader."""
     replica = host.replica
     host.serve(
-        rollout_pb2,
-        RolloutMethods(replica),
-        RolloutControl(replica),
-        RolloutReports(replica, host.links),
+        rollout_pb2, RolloutMethods(replica), RolloutControl(replica), RolloutReports(replica)
     )
     host.serve(job_pb2, JobMethods(replica))
     host.provide(RolloutSource(partial(classify_nodes, replica)))

@@ -6,7 +6,6 @@ import asyncio
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from functools import cache
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -68,12 +67,9 @@ from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.redundancy_groups import GroupIndex
 from controller.replica.node_rules import get_current_freshness
-from controller.replica.replica import Replica
 from controller.rpc.paging import parse_page
 from controller.rpc.services import ServicePart
-from controller.sync.links import Links
 from federation.state.state import FederationState
-from federation.sync.replay import ReplayProgress
 from souverix.formatting import format_count
 from souverix.internal.v1.assignment_pb2 import NodePolicyStatus
 from souverix.v1 import rollout_pb2
@@ -83,10 +79,6 @@ _UP_TO_DATE: Final = ("succeeded", "unchanged")
 
 class RolloutReports(ServicePart):
     """Implements ExplainRollout on one replica."""
-
-    def __init__(self, replica: Replica, links: Links) -> None:
-        super().__init__(replica)
-        self._links = links
 
     async def explain_rollout(
         self, request: rollout_pb2.ExplainRolloutRequest, caller: Caller
@@ -110,7 +102,6 @@ class RolloutReports(ServicePart):
             for domain in state.authority.list_subtree(run.domain)
             if is_known_domain(state, domain)
         ]
-        replays = self._measure_replays(subtree, freshness)
         if run.is_owner:
             connected_domains = set(list_connected_subtree(state.authority, run.domain))
             # A site's own rollout that has completed needs no newer data.
@@ -119,13 +110,9 @@ class RolloutReports(ServicePart):
                 connected_domains -= {
                     domain for domain in subtree if freshness.is_air_gapped(domain)
                 }
-            required = [domain for domain in subtree if domain in connected_domains]
             stale_reasons = freshness.explain_unreachable(
-                [domain for domain in required if domain not in replays]
+                [domain for domain in subtree if domain in connected_domains]
             )
-            stale_reasons += [
-                f"{domain} is catching up" for domain in required if domain in replays
-            ]
             if unreported_domain_count := read_run_record(state, run, run.owner).silent_domains:
                 stale_reasons.append(
                     f"no report on this revision yet from {format_count(unreported_domain_count, 'domain')}"
@@ -150,7 +137,7 @@ class RolloutReports(ServicePart):
                         groups,
                         name in unreachable,
                         freshness.is_air_gapped(name),
-                        replays.get(name),
+                        freshness.measure_replay(name) is not None,
                     )
                 )
                 await asyncio.sleep(0)
@@ -191,18 +178,6 @@ class RolloutReports(ServicePart):
         reply.progress.extend(_iter_progress(status, domain_reports, freshness, desired_states))
         return reply
 
-    def _measure_replays(
-        self, domains: Sequence[str], freshness: Freshness
-    ) -> dict[str, ReplayProgress]:
-        """Returns the progress of the domains that have reconnected, but whose data is not current yet."""
-        measure = cache(self._links.measure_child_replay)
-        replays = {}
-        for domain in freshness.unreachable_domains(domains):
-            controllers = self._state.authority.controllers_on_path(domain)
-            if controllers and (progress := measure(controllers[0])) is not None:
-                replays[domain] = progress
-        return replays
-
 
 def _iter_progress(
     status: rollout_pb2.Rollout,
@@ -228,7 +203,7 @@ def _iter_progress(
         )
         # A site that loses its parent is the autonomous side, so upstream domains get no mode.
         if row.last_known and report.state.authority.is_within(name, freshness.own_domain):
-            row.controller_mode = controller_mode(name, freshness, report.replay)
+            row.controller_mode = controller_mode(name, freshness)
         are_all_open = top.is_stable or top.is_aborted or report.rollout.local_stops
         open_count = wave_count if are_all_open else max(1, status.released_waves)
         row.status = classify_progress(row, open_count, is_unreachable=report.is_unreachable)
@@ -263,7 +238,7 @@ class _DomainReport(NamedTuple):
     groups: GroupIndex
     is_unreachable: bool
     is_air_gapped: bool
-    replay: ReplayProgress | None
+    is_replaying: bool
 
     def count_remaining_nodes(self) -> int:
         """Returns how many of the domain's own nodes are not known to have finished their update."""
@@ -329,7 +304,7 @@ class _DomainReport(NamedTuple):
             silent=count_nodes(record.waves, "silent"),
             unreachable=self.is_unreachable,
             may_update=may_update,
-            replaying=self.replay is not None,
+            replaying=self.is_replaying,
         )
 
     def get_failure_before_abort(self) -> str:
@@ -388,7 +363,7 @@ class _DomainReport(NamedTuple):
         policy_status = parse_policy_status(policy_statuses, run.name) or NodePolicyStatus()
         match state:
             case "deferred" if self.is_unreachable:
-                condition = "disconnected" if self.replay is None else "catching up"
+                condition = "catching up" if self.is_replaying else "disconnected"
                 node.reason = f"domain {run.domain} is {condition}, so the node's state is unknown"
             case "deferred" if not node_class.is_behind:
                 node.reason = "the node has not recovered from an earlier update"

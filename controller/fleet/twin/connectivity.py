@@ -84,17 +84,15 @@ def get_current_node_mode(
     return link.mode if link is not None else connectivity_pb2.CONNECTIVITY_MODE_UNSPECIFIED
 
 
-def controller_mode(
-    domain: str, freshness: Freshness, replay: ReplayProgress | None = None
-) -> connectivity_pb2.ConnectivityMode:
+def controller_mode(domain: str, freshness: Freshness) -> connectivity_pb2.ConnectivityMode:
     """Returns the connectivity mode of a domain's controller, as seen from this controller.
 
     An unreachable controller keeps operating independently, so it is AUTONOMOUS, or EDGE_CACHED between scheduled
     syncs. A revoked controller cannot operate, so it is DISCONNECTED. The mode of a controller that has never synced is
-    unknown, because nothing shows that it runs. Given its `replay`, a controller is RETURNING until the first events
-    arrive, and then REPLAYING.
+    unknown, because nothing shows that it runs. A controller that has reconnected is RETURNING until the first
+    events arrive, and then REPLAYING.
     """
-    if replay is not None:
+    if (replay := freshness.measure_replay(domain)) is not None:
         if replay.replayed_events:
             return connectivity_pb2.CONNECTIVITY_MODE_REPLAYING
         return connectivity_pb2.CONNECTIVITY_MODE_RETURNING

@@ -52,6 +52,7 @@ from federation.events.aspects import EXISTENCE
 from federation.events.identifiers import Lane
 from federation.state.data_policy import BLOBS, OBSERVATIONS, restricting_domain
 from federation.state.state import FederationState
+from federation.sync.replay import ReplayProgress
 from souverix.internal.v1 import bundle_pb2, facts_pb2
 from souverix.v1 import data_policy_pb2
 
@@ -75,6 +76,9 @@ class PeerReachability(Protocol):
         `report_delay_s` is how long the hop can take to report a change. Returns None if the data has never been
         complete since this process started.
         """
+
+    def measure_child_replay(self, controller: str) -> ReplayProgress | None:
+        """Returns the progress of a child's replay, or None if `controller` is not a replaying child."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,6 +164,7 @@ class Freshness:
         self._state = state
         self.own_domain = own_domain
         self.now_ms = now_ms
+        self._replays: dict[str, ReplayProgress | None] = {}
         self._revoked: dict[str, bool] = {}
         self._last_write_ms: dict[str, int] = {}
         self._as_of_by_domain: dict[str, int | None] = {}
@@ -283,6 +288,21 @@ class Freshness:
     def is_controller_revoked(self, domain: str) -> bool:
         """Returns whether the controller that serves a domain is revoked. Always False in a point-in-time query."""
         return self._historical_state is None and self._is_revoked(self._serving_controller(domain))
+
+    def measure_replay(self, domain: str) -> ReplayProgress | None:
+        """Returns the progress of a domain whose controller has reconnected, but whose data is not current yet.
+
+        Only the leader of that controller's parent sees the replay. Other replicas return None.
+        """
+        if self._live_view is None or self._historical_state is not None:
+            return None
+        if self._get_stale_since_ms(domain) is None or self.is_controller_revoked(domain):
+            return None
+        # One controller can serve many domains, and a measurement visits all its streams.
+        controller = self._serving_controller(domain)
+        if controller not in self._replays:
+            self._replays[controller] = self._live_view.reach.measure_child_replay(controller)
+        return self._replays[controller]
 
     def is_between_syncs(self, domain: str) -> bool:
         """Returns whether a domain's controller is unreachable only because links are closed until their next sync."""
@@ -502,6 +522,8 @@ class Freshness:
         return self._revoked[controller]
 
     def _explain_disconnection(self, domain: str) -> str:
+        if self.measure_replay(domain) is not None:
+            return "is catching up"
         if (air_gap := self.find_air_gap(domain)) is not None:
             return "is air-gapped" + (", and its sync is overdue" if air_gap.is_overdue else "")
         return "is between scheduled syncs" if self.schedules(domain) else "cannot be reached"

@@ -106,6 +106,9 @@ class ScriptedLinks(Links):
     def in_sync_since_s(self, controller: str) -> float | None:
         return 0.0 if controller in self.up else None
 
+    def measure_child_replay(self, controller: str) -> None:
+        return None
+
     def known_until_s(self, controller: str, report_delay_s: float) -> float | None:
         return self.known_s.get(controller)
 

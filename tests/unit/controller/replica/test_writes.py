@@ -59,6 +59,9 @@ class Link:
     def in_sync_since_s(self, controller: str) -> float | None:
         return None
 
+    def measure_child_replay(self, controller: str) -> None:
+        return None
+
     def known_until_s(self, controller: str, report_delay_s: float) -> float | None:
         return None
 

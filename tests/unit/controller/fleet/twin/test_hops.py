@@ -39,6 +39,9 @@ class Seen:
     def in_sync_since_s(self, controller: str) -> float | None:
         return self.spans[-1].since_s if self.stands and self.spans else None
 
+    def measure_child_replay(self, controller: str) -> None:
+        return None
+
     def known_until_s(self, controller: str, report_delay_s: float) -> float | None:
         return known_until_s(self.spans, report_delay_s)
 
