@@ -98,7 +98,7 @@ INTERNED_COLUMNS: dict[str, Any] = {
 #: Interned columns that have few distinct values in most fleets. Their codes take one byte until they need more.
 NARROW_COLUMNS = (
     *("region", "zone", "component_type", "relay", "lifecycle_state", "declared", "constraints"),
-    *("governing_policy", "applying_policies", "drift_kinds", "hardware", "issuer"),
+    *("governing_policy", "policy_names", "applying_policies", "drift_kinds", "hardware", "issuer"),
 )
 
 #: Columns that record the inputs from which a row was computed.

@@ -92,6 +92,8 @@ class DriftComparison(NamedTuple):
     #: The effective constraints, serialized.
     constraints: bytes = b""
     governing_policy: str = ""
+    #: The resource names of `applying_policies`, whose IDs are unique only within a domain.
+    policy_names: tuple[str, ...] = ()
     drift_state: int = 0
     drift_score: float = 0.0
     drift_severity: int = 0
@@ -213,6 +215,7 @@ def summarize_drift(drift: NodeDrift) -> DriftComparison:
         bool(drift.guarded),
         drift.node.desired.desired.constraints.SerializeToString(deterministic=True),
         drift.policy.policy,
+        tuple(sorted(policy.name for policy in drift.node.desired.policies)),
         drift.state,
         drift.score,
         drift.severity,

@@ -102,7 +102,7 @@ from souverix.internal.v1 import facts_pb2
 from souverix.v1 import node_pb2, observation_pb2
 
 #: Increment this whenever the same records produce a different summary, for example when the drift rules change.
-SUMMARY_VERSION = 18
+SUMMARY_VERSION = 19
 
 #: Clock skew is clamped to this value (68 years) to fit its column.
 MAX_AHEAD_S = 2**31 - 1
@@ -188,6 +188,7 @@ class NodeSummary(NamedTuple):
     governing_policy: Annotated[
         str, Field("governing_policy", "policy", compared_as=FieldType.TEXT)
     ] = ""
+    policy_names: Annotated[tuple[str, ...], Field("policy_names", compared_as=FieldType.TAGS)] = ()
     drift_state: Annotated[EnumNumber, Field("drift.state")] = 0
     #: Stored as an integer, because all drift weights are integers.
     drift_score: Annotated[float, Number(np.uint32), Field("drift.score", "score")] = 0.0

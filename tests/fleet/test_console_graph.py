@@ -42,10 +42,14 @@ def test_a_zone_viewer_can_outline_an_inherited_policy(fleet: Fleet) -> None:
     zone.ctl("set node n1 --tag outdoor")
     fleet.root.ctl("create policy global/base --config app:port=1 --yes")
     fleet.root.ctl("create policy global/heat --node-tag outdoor --config app:heat=1 --yes")
+    zone.ctl("set node n2 --tag indoor")
+    zone.ctl("create policy zone/heat --node-tag indoor --config app:heat=2 --yes")
     user = fleet.add_user("vic", "viewer", "zone")
 
     assert outlined(fleet, "outline=policy", user) == ["domains/zone"]
-    assert outlined(fleet, "outline=policy&boundary=heat", user) == ["nodes/n1"]
+    for domain, node in (("global", "n1"), ("zone", "n2")):  # Both policies have the same ID.
+        query = f"outline=policy&boundary=domains/{domain}/policies/heat"
+        assert outlined(fleet, query, user) == [f"nodes/{node}"]
     assert outlined(fleet, "outline=trust", user) == ["domains/zone"]
     assert outlined(fleet, 'outline=policy&boundary="&selected=x&colour=x', user) == []
 

@@ -180,7 +180,7 @@ class Figures:
             outline=outline,
             failing_vertex=query.get("selected"),
             rollout=query.get("rollout"),
-            match_filter=policy and f"policies:{policy}",
+            match_filter=policy and f'policy_names:"{policy}"',
         )
 
     def graph(

@@ -97,7 +97,10 @@ def test_one_switch_colours_the_nodes_and_the_legend_explains_them(page: Page) -
 
 
 def test_policies_and_trust_domains_are_outlined(page: Page) -> None:
-    for outline, choice, domain in (("Policy", "base", MINE), ("Trust domain", HARBOUR, HARBOUR)):
+    for outline, choice, domain in (
+        ("Policy", f"{MINE}/base", MINE),
+        ("Trust domain", HARBOUR, HARBOUR),
+    ):
         choose(page, "Outline", outline)
         choose(page, "Boundary", choice)
         expect(page.locator("#canvas .boundary")).to_have_id(f"branch/domains/{domain}")

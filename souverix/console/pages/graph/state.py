@@ -46,7 +46,7 @@ class GraphState:
 
     @property
     def boundary(self) -> str:
-        """The ID of the outlined policy or trust domain."""
+        """The resource name of the outlined policy, or the ID of the outlined trust domain."""
         return self.query.get("boundary", "") if self.outline else ""
 
     @property

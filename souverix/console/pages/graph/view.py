@@ -78,6 +78,7 @@ class GraphView:
             self.boundaries = {domain: domain for domain in trust_domains}
             state = state.with_default("boundary", next(iter(trust_domains), ""))
         self.state = state
+        self.boundary_label = _format_boundary(state.boundary)
         self.url = state.url()
         self.colouring = create_colouring(state.colour, self.tree.root)
         self.selection = self.tree.find(state.selected)
@@ -208,7 +209,7 @@ def _build_request(
     if state.selected:
         request.outline.revealed.append(state.selected)
     if state.boundary and state.outline == "policy":
-        request.match_filter = f"policies:{json.dumps(state.boundary)}"
+        request.match_filter = f"policy_names:{json.dumps(state.boundary)}"
     elif state.boundary:
         request.outline.revealed.append(f"domains/{state.boundary}")
     return request
@@ -231,18 +232,23 @@ async def _list_rollouts(
 async def _list_policies(
     client: AsyncClient, domain: str, state: GraphState, as_of_time: Timestamp | None
 ) -> dict[str, str]:
-    """Returns labels by ID for the policies with the most nodes in the subtree.
+    """Returns labels by name for the policies with the most nodes in the subtree.
 
-    The IDs come from the nodes, because the user may not be allowed to list inherited policies.
+    The names come from the nodes, because the user may not be allowed to list inherited policies.
     """
     if state.outline != "policy":
         return {}
     request = node_pb2.CountNodesRequest(
         domain=domain,
         include_subtree=True,
-        group_by="policies",
+        group_by="policy_names",
         max_groups=MAX_CHOICES,
         as_of_time=as_of_time,
     )
     reply = await client.call(request)
-    return {group.value: group.value for group in reply.groups if group.value}
+    return {group.value: _format_boundary(group.value) for group in reply.groups if group.value}
+
+
+def _format_boundary(boundary: str) -> str:
+    """Shortens a policy's resource name to "DOMAIN/ID". Returns a trust domain's ID unchanged."""
+    return "/".join(boundary.split("/")[1::2]) or boundary

@@ -228,6 +228,7 @@ NOT_SHOWN = (
     "search",
     "urgency",
     "governing_policy",
+    "policy_names",
     "connectivity.sync_debt.backlog.pending_rollouts",
 )
 SIGNS = ("=", "!=", "<", "<=", ">", ">=", ":")
