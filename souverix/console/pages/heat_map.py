@@ -39,6 +39,21 @@ def count_drifting(domain: domain_pb2.Domain, kind: str) -> int | None:
     return sum(entry.node_count for entry in kinds if entry.value == kind)
 
 
+def count_objects(domain: domain_pb2.Domain) -> int | None:
+    """Returns the number of objects out of spec on all nodes, or None if the drift of every node is unknown."""
+    is_unknown = count_drifting(domain, "any") is None
+    return None if is_unknown else domain.summary.drift.drifting_object_count
+
+
+def describe_empty_cell(domain: domain_pb2.Domain, count: int | None) -> str:
+    """Returns the text for a count that is zero or unknown. An asterisk means that some nodes were not compared."""
+    if count is None or domain.HasField("unreachable_since_time"):
+        return "unknown"
+    if not domain.summary.subtree_node_count:
+        return "\N{EN DASH}"
+    return "none*" if domain.summary.drift.unknown_node_count else "none"
+
+
 def shade(part: int, whole: int) -> int:
     """Returns the heat map colour level, starting at 1, for the non-zero fraction `part / whole`."""
     return bisect_right(SHADE_THRESHOLDS_PCT, 100 * part / whole)
@@ -50,6 +65,7 @@ _COLUMNS: Columns = {
     "Nodes": attrgetter("summary.subtree_node_count"),
     **{f"Drifting: {kind}": partial(count_drifting, kind=kind) for kind in KINDS},
     "Drift unknown": attrgetter("summary.drift.unknown_node_count"),
+    "Objects out of spec": count_objects,
     "As of": attrgetter("as_of_time"),
 }
 

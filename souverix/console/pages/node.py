@@ -20,6 +20,7 @@ from souverix.console.pages.comparison import compare
 from souverix.console.pages.custody import build_chain
 from souverix.console.pages.node_summary import (
     group_fields_by_source,
+    is_policy_stale,
     list_failed_updates,
     list_versions,
 )
@@ -71,6 +72,7 @@ async def show_node(
         "live_details": live_details,
         "comparison": compare(node),
         "versions": list_versions(node),
+        "is_policy_stale": is_policy_stale(node),
         "failed_updates": list_failed_updates(node, now_s),
         "fields_by_source": group_fields_by_source(node),
         "custody": build_chain(node),

@@ -56,6 +56,20 @@ def list_versions(node: node_pb2.Node) -> list[ComponentVersion]:
     return [row for row in rows if row.actual or row.desired or row.active_update]
 
 
+def is_policy_stale(node: node_pb2.Node) -> bool:
+    """Returns whether a node reports a superseded version of the policy that it should follow.
+
+    Only then is `PolicyDrift.stale_by` a staleness. A node can also violate its current policy, or have just been
+    assigned to an old one.
+    """
+    drift = node.drift.policy_drift
+    return (
+        drift.actual_policy == drift.policy
+        and bool(drift.actual_version and drift.policy_version)
+        and drift.actual_version != drift.policy_version
+    )
+
+
 def list_failed_updates(node: node_pb2.Node, now_s: float) -> list[FailedUpdate]:
     """Returns each component's last failed update, if it is recent or no other update has followed it."""
     failures = []

@@ -79,6 +79,9 @@ class Figures:
         connectivity = self._ask("GetNode", name=f"nodes/{node}").node.connectivity
         return attrgetter(field)(connectivity.sync_debt)
 
+    def drifted_objects(self, node: str) -> Any:
+        return self._ask("GetNode", name=f"nodes/{node}").node.drift.drifting_object_count
+
     def lag(self, domain: str, start: str, end: str) -> Any:
         points = self._ask("GetDomainLag", domain=domain).points
         within = (each for each in points if int(start) <= each.start_time.seconds < int(end))

@@ -32,7 +32,10 @@ DOCS = Path(__file__).parents[3] / "docs" / "pictures"
 #: Who looks at which page, for each picture of the documentation.
 PICTURES = {
     "fleet": (ADMIN, "/"),
-    "graph": (ADMIN, f"/?colour=drift&outline=policy&boundary=outdoor&selected=nodes/{RELAY}"),
+    "graph": (
+        ADMIN,
+        f"/?colour=drift&outline=policy&boundary=domains/{HARBOUR}/policies/outdoor&selected=nodes/{RELAY}",
+    ),
     "site": (MINE_ADMIN, "/"),
     "node": (HARBOUR_ADMIN, f"/nodes/{NODE}"),
     "rollout": (HARBOUR_ADMIN, f"/domains/{HARBOUR}/jobs/recalibrate"),
