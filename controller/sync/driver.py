@@ -44,6 +44,7 @@ from federation.sync.link.transport import PeerTooSlow
 from federation.sync.name_claims import receive_on_link
 from federation.sync.outbox import ReadLog
 from federation.sync.pacing import has_only_reports, is_routine_upstream
+from federation.sync.replay import ReplayProgress
 from federation.sync.session import SyncSession
 from federation.sync.settings import PeerRole
 from federation.writes.proposal import Proposal
@@ -218,6 +219,18 @@ class SessionDriver:
         """When both sides were last in sync, in Unix milliseconds, or None if they have not been yet."""
         in_sync_ms = self.session.last_in_sync_ms
         return None if in_sync_ms is None else wall_ms() - (monotonic_ms() - in_sync_ms)
+
+    def measure_replay(self) -> ReplayProgress | None:
+        """Returns the progress of the child's replay, or None if there is none.
+
+        Events that were written during the replay follow the backlog. The replay lasts until they have arrived too, so
+        that the link does not appear to fail just before it becomes live.
+        """
+        progress = self.session.measure_replay(monotonic_ms())
+        if progress is None or progress.replayed_events < progress.total_events:
+            return progress
+        is_catching_up = self.in_sync_period is None and not self.session.heartbeats.is_peer_stalled
+        return progress if is_catching_up else None
 
     def inherit_in_sync_period(self, previous_driver: SessionDriver) -> None:
         """Copies the in-sync period from the session that this one replaces, if both have the same peer replica."""

@@ -331,12 +331,12 @@ class Links:
     def measure_child_replay(self, controller: str) -> ReplayProgress | None:
         """Returns the progress of a child's replay, or None if `controller` is not a replaying child."""
         driver = self.children.get(controller)
-        return driver.session.measure_replay(monotonic_ms()) if driver is not None else None
+        return driver.measure_replay() if driver is not None else None
 
     def measure_own_replay(self) -> ReplayProgress | None:
         """Returns the progress of this controller's replay to its parent, or None if there is no replay."""
         driver = self.parent
-        return driver.session.measure_replay(monotonic_ms()) if driver is not None else None
+        return driver.measure_replay() if driver is not None else None
 
     def get_parent_clock_ms(self) -> int | None:
         """Returns the parent's clock in Unix milliseconds, or None if the parent is disconnected."""

@@ -22,7 +22,7 @@ class ReplayProgress(NamedTuple):
 
     replayed_events: int
     total_events: int
-    #: The time left at the average rate so far, or None until the first events have arrived.
+    #: The time left at the average rate so far, or None before the first event and after the last.
     remaining_ms: int | None
 
 
@@ -46,14 +46,14 @@ class ReplayMeter:
     def measure(
         self, get_parent_position: Callable[[StreamId], int], now_ms: int
     ) -> ReplayProgress | None:
-        """Returns the progress, or None if the parent has the whole backlog."""
+        """Returns the progress, or None if there was no backlog or the replay has finished."""
         replayed = total = 0
         for stream, (start, end) in self._backlog.items():
             total += end - start
             replayed += max(0, min(get_parent_position(stream), end) - start)
-        if replayed == total:
+        if not total:
             return None
-        if not replayed:
-            return ReplayProgress(0, total, None)
+        if replayed in (0, total):
+            return ReplayProgress(replayed, total, None)
         remaining_ms = (now_ms - self._start_ms) * (total - replayed) // replayed
         return ReplayProgress(replayed, total, min(remaining_ms, MAX_REMAINING_MS))

@@ -397,7 +397,7 @@ class SyncSession:
         return self._acknowledgements.debt(now_ms)
 
     def measure_replay(self, now_ms: int) -> ReplayProgress | None:
-        """Returns how much of the child's initial backlog has reached the parent, or None if all of it has."""
+        """Returns how much of the child's initial backlog has reached the parent, or None once both are in sync."""
         if self.peer_role is PeerRole.CHILD:
             return self._replay_meter.measure(self._state.received, now_ms)
         return self._replay_meter.measure(lambda stream: self.acked.get(stream, 0), now_ms)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import re
 from datetime import UTC, datetime
+from itertools import groupby
 
+from souverix.console.display import enum_label
 from souverix.v1 import connectivity_pb2, controller_pb2, domain_pb2, graph_pb2
 from tests.fleet.console import console_page
 from tests.fleet.fleet import Controller, Fleet
@@ -100,6 +102,25 @@ def test_both_sides_show_the_replay_and_estimate_its_end(fleet: Fleet) -> None:
     assert not fleet.root.api.GetDomain(request).domain.HasField("replay")
     assert not zone.api.GetSite(controller_pb2.GetSiteRequest()).HasField("replay")
     assert len(fleet.root.node_ids(domain="zone")) == 800
+
+
+def test_a_busy_zone_replays_until_it_is_live(fleet: Fleet) -> None:
+    link = SlowMemoryLink(fleet.root.address, bytes_per_s=1e6, round_trip_s=0.1)
+    zone = fleet.add_controller("zone", settings={"parent.addresses": [link.address]})
+    fleet.advance(seconds=5)
+    link.bytes_per_s = 1000
+    link.reset()
+    for batch in range(8):
+        create_nodes(zone, f"batch-{batch}", 40)
+    request, modes = domain_pb2.GetDomainRequest(name="domains/zone"), []
+
+    for step in range(120):
+        fleet.advance(seconds=0.2)
+        if step % 10 == 0:
+            create_nodes(zone, f"late-{step}", 2)
+        modes.append(enum_label(fleet.root.api.GetDomain(request).domain, "controller_mode"))
+
+    assert [mode for mode, _ in groupby(modes)] == ["autonomous", "returning", "replaying", "live"]
 
 
 def test_a_rollout_shows_a_zone_as_returning_and_then_replaying(fleet: Fleet) -> None:
