@@ -25,20 +25,22 @@ def test_drifted_objects_are_counted_at_every_level(
     fleet: Fleet, zone: Controller, console: Page
 ) -> None:
     fleet.add_node("n2", fleet.root)
-    fleet.root.ctl("create policy global/base --version sip=2.0 --version rtp=2.0 --yes")
+    zone.ctl("set node n1 --tag interconnect")
+    fleet.root.ctl("set node n2 --tag interconnect")
+    fleet.root.ctl(f"create policy global/five-limits -f {INTERCONNECT_POLICY} --yes")
     fleet.advance(seconds=15)
 
     console.goto("/")
     cells = console.locator(".heat-map .objects")
-    expect(cells).to_have_text(["4", "2"])
+    expect(cells).to_have_text(["10", "5"])
     cells.last.get_by_role("link").click()
     console.get_by_role("link", name="n1", exact=True).click()
-    expect(console.locator("#desired-state")).to_contain_text("Out of spec 2 objects")
+    expect(console.locator("#desired-state")).to_contain_text("Out of spec 5 objects")
 
 
 def test_drift_is_counted_by_component_type(fleet: Fleet, zone: Controller, console: Page) -> None:
-    zone.ctl("set node n1 --component-type ibcf")
-    zone.ctl("set desired-state n1 --version ibcf=2.0")
+    zone.ctl("set node n1 --component-type ibcf --tag interconnect")
+    zone.ctl(f"create policy zone/interconnect -f {INTERCONNECT_POLICY} --yes")
     fleet.advance(seconds=15)
 
     console.goto("/domains/global/nodes?by=component_type")
