@@ -48,7 +48,7 @@ def test_drift_is_counted_by_component_type(fleet: Fleet, zone: Controller, cons
     expect(drifting).to_have_text("1")
 
 
-def test_an_autonomous_node_shows_how_stale_its_policy_is(fleet: Fleet, console: Page) -> None:
+def test_an_offline_node_shows_how_stale_its_policy_is(fleet: Fleet, console: Page) -> None:
     node = fleet.add_node("n1", fleet.root)
     fleet.root.ctl("create policy global/base --policy-version v1 --config app:port=1 --yes")
     fleet.advance(seconds=15)
