@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import re
 from datetime import UTC, datetime
+from itertools import groupby
 
-from souverix.v1 import controller_pb2, domain_pb2
+from souverix.console.display import enum_label
+from souverix.v1 import connectivity_pb2, controller_pb2, domain_pb2, graph_pb2
 from tests.fleet.console import console_page
 from tests.fleet.fleet import Controller, Fleet
 from tests.fleet.replication import create_nodes, create_policy
@@ -81,11 +83,44 @@ def test_both_sides_show_the_replay_and_estimate_its_end(fleet: Fleet) -> None:
     for page in (read_zone(fleet), read_zone(fleet, zone)):
         assert "↻ replaying" in page
         assert re.search(r"Replay done in [<\d ]+m [\d,]+ of [\d,]+ events", page)
+    overview = text_of(console_page(fleet, "/")).partition("Nodes ●")[0]
+    assert "continuous catching up" in overview
+    assert not re.search("disconnected domains|unreachable|out of contact", overview)
+    replaying, api = connectivity_pb2.CONNECTIVITY_MODE_REPLAYING, fleet.root.api
+    basic = api.GetDomain(domain_pb2.GetDomainRequest(name="domains/zone")).domain
+    assert basic.controller_mode == replaying
+    graph = api.GetGraph(graph_pb2.GetGraphRequest(root="controllers/zone-control"))
+    assert {each.name: each.mode for each in graph.vertices}[
+        "controllers/zone-control"
+    ] == replaying
+    outline = graph_pb2.GetGroupedGraphRequest(
+        domain="zone", include_subtree=True, outline=graph_pb2.GraphOutline()
+    )
+    assert api.GetGroupedGraph(outline).entries[0].status == graph_pb2.DOMAIN_STATUS_LAGGING
 
     fleet.advance(seconds=replay.estimated_end_time.seconds - datetime.now(UTC).timestamp() + 15)
     assert not fleet.root.api.GetDomain(request).domain.HasField("replay")
     assert not zone.api.GetSite(controller_pb2.GetSiteRequest()).HasField("replay")
     assert len(fleet.root.node_ids(domain="zone")) == 800
+
+
+def test_a_busy_zone_replays_until_it_is_live(fleet: Fleet) -> None:
+    link = SlowMemoryLink(fleet.root.address, bytes_per_s=1e6, round_trip_s=0.1)
+    zone = fleet.add_controller("zone", settings={"parent.addresses": [link.address]})
+    fleet.advance(seconds=5)
+    link.bytes_per_s = 1000
+    link.reset()
+    for batch in range(8):
+        create_nodes(zone, f"batch-{batch}", 40)
+    request, modes = domain_pb2.GetDomainRequest(name="domains/zone"), []
+
+    for step in range(120):
+        fleet.advance(seconds=0.2)
+        if step % 10 == 0:
+            create_nodes(zone, f"late-{step}", 2)
+        modes.append(enum_label(fleet.root.api.GetDomain(request).domain, "controller_mode"))
+
+    assert [mode for mode, _ in groupby(modes)] == ["autonomous", "returning", "replaying", "live"]
 
 
 def test_a_rollout_shows_a_zone_as_returning_and_then_replaying(fleet: Fleet) -> None:

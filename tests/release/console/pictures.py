@@ -36,7 +36,10 @@ DOCS = Path(__file__).parents[3] / "docs" / "pictures"
 
 #: The user and the URL of each screenshot that shows the test federation.
 PICTURES = {
-    "graph": (ADMIN, f"/?colour=drift&outline=policy&boundary=outdoor&selected=nodes/{RELAY}"),
+    "graph": (
+        ADMIN,
+        f"/?colour=drift&outline=policy&boundary=domains/{HARBOUR}/policies/outdoor&selected=nodes/{RELAY}",
+    ),
     "site": (MINE_ADMIN, "/"),
     "form": (
         HARBOUR_ADMIN,
