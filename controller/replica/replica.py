@@ -181,8 +181,8 @@ class Replica:
         self.import_idle.set()
         self._observed_since_ms = 0
         self._is_leader_stalled = False
-        #: Tracks how far this replica may lag behind the log.
         self.routes = Routes(self.state, config.controller.domain)
+        #: Tracks how far this replica may lag behind the log.
         self.freshness = LogFreshness(
             self.continuity.read_head, self.state, self.changes, lambda: self.is_leader
         )

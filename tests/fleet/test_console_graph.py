@@ -57,3 +57,31 @@ def test_healthy_zones_are_grouped_and_can_be_expanded(fleet: Fleet) -> None:
     [url] = re.findall(r'(?i)id="toggle/domain-groups/region-0/healthy"\s+href="([^"]*)', page.text)
     expanded = console_page(fleet, f"/domains/region-0{html.unescape(url)}")
     assert expanded.text.count('class="vertex ') > page.text.count('class="vertex ')
+
+
+def test_a_long_query_is_not_repeated_in_every_link(fleet: Fleet) -> None:
+    junk = "x" * 5000
+    page = console_page(fleet, f"/?other={junk}&boundary={junk}&outline=policy").raise_for_status()
+    assert 'href="?outline=policy&amp;selected=domains/global"' in page.text
+
+
+def test_a_group_omits_deleted_domains_and_is_not_healthy_without_nodes(fleet: Fleet) -> None:
+    for number in range(14):
+        fleet.root.ctl(f"create domain d{number:02} --parent global")
+    assert "14 domains d00 … d13 0 nodes empty" in text_of(console_page(fleet, "/"))
+
+    fleet.root.ctl("delete domain d13")
+
+    assert "13 domains d00 … d12" in text_of(console_page(fleet, "/?selected=domains/d13"))
+
+
+def test_a_collapsed_air_gapped_region_does_not_hide_a_disconnected_zone(fleet: Fleet) -> None:
+    region = fleet.add_controller("region", level="regional")
+    fleet.partition(fleet.add_controller("zone", region))
+    fleet.advance(seconds=60)
+    fleet.root.ctl("set authority region --sync manual")
+    fleet.advance(seconds=20)
+
+    text = text_of(console_page(fleet, "/?collapsed=domains/region"))
+    assert "manual air-gapped" in text
+    assert "subdomain offline" in text

@@ -128,3 +128,33 @@ def test_rollout_counts_include_partitioned_zones_and_respect_permissions(fleet:
     for unknown in ("domains/global/policies/other", "domains/z0001/policies/logs", "logs"):
         reply = get_outline(fleet.root, user, domain="z0003", rollout=unknown)
         assert not any(vertex.HasField("rollout") for vertex in reply.vertices)
+
+
+def test_a_link_record_from_before_a_restart_is_not_evidence(fleet: Fleet) -> None:
+    region = fleet.add_controller("region", level="regional")
+    zone = fleet.add_controller("zone", region)
+    fleet.advance(seconds=30)
+    assert (
+        entries(get_outline(fleet.root))["zone"].link.health.state == graph_pb2.EDGE_HEALTH_STATE_OK
+    )
+
+    region.stop()
+    zone.stop()
+    region.start()
+    fleet.advance(seconds=2)
+
+    links = {name: entry.link for name, entry in entries(get_outline(fleet.root)).items()}
+    assert links["region"].health.state == graph_pb2.EDGE_HEALTH_STATE_OK
+    assert links["zone"].health.state == graph_pb2.EDGE_HEALTH_STATE_UNKNOWN
+    assert not links["zone"].direction
+
+
+def test_a_controller_failure_affects_the_grouped_zones_too(fleet: Fleet) -> None:
+    add_regions(fleet, regions=1, zones=14)
+
+    def find_affected(domain: str) -> list[str]:
+        reply = get_outline(fleet.root, failing_vertex=f"controllers/{domain}-control")
+        return [impact.vertex for impact in reply.impacts]
+
+    assert find_affected("region-0")[-2:] == ["controllers/z0007-control", HEALTHY]
+    assert find_affected("global") == ["controllers/region-0-control"]

@@ -196,7 +196,12 @@ class EdgeEvaluator:
             )
         if reporter == local_controller and peer in self.catching_up:
             return HealthCondition(HealthState.DEGRADED, f"sync with {peer} is lagging")
-        return HEALTHY
+        if since_ms is not None:
+            return HEALTHY  # The link is closed as planned.
+        # An "up" record can be left over from before a restart. `Freshness` decides when it is evidence.
+        vertex = f"{CONTROLLERS}/{peer}"
+        domain = self.topology.vertex_domain(vertex)
+        return self._build_unreachable_condition(vertex, domain) or HEALTHY
 
     def _build_unreachable_condition(self, vertex: str, domain: str) -> HealthCondition | None:
         """Returns an UNKNOWN condition if the domain's controller is unreachable, and None otherwise."""

@@ -68,6 +68,7 @@ class OutlinedGraph:
             self.reader, self.nodes, domains, outline, expanded | self._find_controlled_domains()
         )
         add_impacts(graph, self.request.failing_vertex)
+        self._add_hidden_controller_impacts(graph, outline)
         graph.reply.truncated |= outline.is_truncated
         for entry in outline.entries:
             message = self._describe_entry(entry, outline)
@@ -114,6 +115,19 @@ class OutlinedGraph:
             return frozenset()
         _, controller = self.reader.topology.serving_controller(self._find_domain(vertex))
         return get_authority_table(self.nodes.state_view).find_domains_represented_by(controller)
+
+    def _add_hidden_controller_impacts(self, graph: GroupedGraph, outline: Outline) -> None:
+        """Adds an impact for each collapsed entry that hides child controllers of a failing controller."""
+        vertex, control = self.request.failing_vertex, graph_pb2.EDGE_TYPE_CONTROL
+        if not (vertex.startswith(f"{CONTROLLERS}/") and graph.covers(vertex)):
+            return
+        served = self._find_controlled_domains()
+        children = {child for domain in served for child in outline.children.get(domain, ())}
+        hidden = children.difference(served, outline.listed)
+        names = {graph.find_visible(make_vertex_name(DOMAINS, domain)) for domain in hidden}
+        names -= {impact.vertex for impact in graph.reply.impacts if impact.edge_type == control}
+        for name in sorted(names):
+            graph.reply.impacts.add(vertex=name, edge_type=control)
 
     def _create_counter(self, domains: Sequence[str]) -> NodeCounter:
         snapshot = Snapshot.from_freshness(self.nodes.columns, self.nodes.freshness, domains)

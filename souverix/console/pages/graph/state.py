@@ -15,12 +15,25 @@ OUTLINES = {"": "None", "policy": "Policy", "trust": "Trust domain"}
 #: The number of expanded, and of collapsed, vertices in a URL. The oldest one returns to its default.
 MAX_TOGGLES = 16
 
+#: The limit on the encoded query. Every link in the graph repeats the query, which multiplies the page size.
+MAX_QUERY_BYTES = 4000
+
 
 @dataclass(frozen=True)
 class GraphState:
     """A page's query parameters, as they apply to the graph. Unknown values are treated as unset."""
 
     query: Mapping[str, str]
+
+    @classmethod
+    def from_query(cls, query: Mapping[str, str]) -> GraphState:
+        """Returns the state for a request, without the parameters that do not fit in `MAX_QUERY_BYTES`."""
+        kept, free_bytes = {}, MAX_QUERY_BYTES
+        for key, value in query.items():
+            if (size := len("&" + urlencode({key: value}, safe="/"))) <= free_bytes:
+                kept[key] = value
+                free_bytes -= size
+        return cls(kept)
 
     @property
     def selected(self) -> str:

@@ -130,6 +130,8 @@ class GraphView:
     @staticmethod
     def status(branch: Branch) -> StatusStyle:
         """Returns the worst status in the subtree of a domain or domain group."""
+        if branch.entry.status == graph_pb2.DOMAIN_STATUS_HEALTHY and not branch.node_count:
+            return StatusStyle("empty")
         return _STATUSES.get(branch.entry.status, StatusStyle("health unknown"))
 
     def hidden_problem(self, branch: Branch) -> StatusStyle | None:
@@ -138,7 +140,11 @@ class GraphView:
         if entry.expanded or entry.status == graph_pb2.DOMAIN_STATUS_CONFLICTED:
             return None
         if entry.status == graph_pb2.DOMAIN_STATUS_DISCONNECTED:
-            is_shown = entry.domain.HasField("unreachable_since_time")
+            domain, air_gap = entry.domain, entry.domain.air_gap
+            is_planned = domain.HasField("next_sync_time") or (
+                air_gap.domain and not air_gap.overdue
+            )
+            is_shown = domain.HasField("unreachable_since_time") and not is_planned
             return None if is_shown else StatusStyle("subdomain offline", "warn")
         status = self.status(branch)
         return status if status.tone in ("warn", "bad") else None
@@ -177,7 +183,7 @@ async def load_graph(
     client: AsyncClient, domain: str, query: Mapping[str, str]
 ) -> GraphView | None:
     """Loads the graph of a domain's subtree. Returns None if the domain did not exist at the requested time."""
-    state, as_of_time = GraphState(query), parse_time(query.get("at", ""))
+    state, as_of_time = GraphState.from_query(query), parse_time(query.get("at", ""))
     rollouts, policies = await asyncio.gather(
         _list_rollouts(client, domain, state, as_of_time),
         _list_policies(client, domain, state, as_of_time),
