@@ -158,3 +158,14 @@ def test_a_controller_failure_affects_the_grouped_zones_too(fleet: Fleet) -> Non
 
     assert find_affected("region-0")[-2:] == ["controllers/z0007-control", HEALTHY]
     assert find_affected("global") == ["controllers/region-0-control"]
+
+
+def test_a_past_outline_includes_domains_without_nodes(fleet: Fleet) -> None:
+    fleet.add_controller("zone")
+    before_s = int(time.time())
+    fleet.advance(seconds=1)
+    fleet.root.ctl("create domain later --parent global")
+
+    past = get_outline(fleet.root, as_of_time={"seconds": before_s})
+
+    assert list(entries(past)) == ["global", "zone"]

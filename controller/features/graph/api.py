@@ -201,6 +201,8 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         state_view = await read_all_past_records(replica, domains, time_ms)
         nodes = await select_nodes(replica, request, domains)
         freshness = compute_past_freshness(replica, state_view, time_ms)
+        # The selection's own view covers only the domains that have nodes.
+        nodes = nodes._replace(state_view=state_view, freshness=freshness)
         return GraphReader(state_view, load_declared_edges(state_view), freshness, can_view), nodes
 
     async def watch_graph(
