@@ -195,7 +195,7 @@ def _build_attestation_link(node: node_pb2.Node) -> Link:
         mark, summary = Mark.REPORTED, "the measurements match, but no genuine TPM proves the boot"
     evidence = [
         ("Result", result),
-        ("PCR mismatch", ", ".join(attestation.failed_registers)),
+        ("Failed registers", ", ".join(attestation.failed_registers)),
         ("Last verified", format_date(attestation.last_verified_time)),
         *map(_describe_step, boot_steps),
     ]
