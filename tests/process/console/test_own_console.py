@@ -217,8 +217,9 @@ def test_large_heat_map_is_paginated_and_complete(running: Running) -> None:
         assert "Domains 1 to 10 of 14" in text_of(browser.get("/"))
         assert browser.get("/?export=page").text.count("spoke-") == 12
         page = browser.get("/?below=directly").text
-    assert "/domains/hub" in page
-    assert "/domains/spoke-1" not in page
+    heat_map = page.partition('<section class="heat-map">')[2].partition("</section>")[0]
+    assert "/domains/hub" in heat_map
+    assert "/domains/spoke-1" not in heat_map
 
 
 @pytest.mark.parametrize(

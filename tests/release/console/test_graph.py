@@ -52,10 +52,16 @@ def test_the_first_screen_shows_every_domain_with_its_authority(page: Page) -> N
         expect(card).to_be_in_viewport(ratio=1)
         expect(card.get_by_title("Authority level")).to_have_text(level)
         expect(card).to_contain_text(f"Master-of-record {domain}-control")
+    colours = page.get_by_title("Authority level").evaluate_all(
+        "levels => Object.fromEntries(levels.map(each => [each.textContent, getComputedStyle(each).color]))"
+    )
+    assert len(set(colours.values())) == len(colours)
     expect(row(page, f"domains/{HARBOUR}")).to_contain_text("4 open conflicts")
     expect(row(page, f"domains/{MINE}")).to_contain_text("Autonomy full")
     expect(row(page, f"domains/{MINE}")).to_contain_text("unreachable for")
-    expect(page.locator(".totals")).to_contain_text(re.compile(r"(?s)live\s+\d+.*healthy\s+\d+"))
+    expect(page.locator(".totals")).to_contain_text(
+        re.compile(r"live\s+\d+.*healthy\s+\d+", re.DOTALL)
+    )
 
 
 def test_sync_links_show_mode_direction_lag_and_backlog(page: Page) -> None:
