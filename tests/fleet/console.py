@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import html
 import re
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
 import httpx
 
@@ -20,6 +22,21 @@ _RENDERER = Renderer()
 _UNCHECKED = re.compile(r'<input type="checkbox"[^>]*(?<! checked)>')
 
 
+@asynccontextmanager
+async def console_client(
+    fleet: Fleet, *, user: str = ADMIN, at: Controller | None = None
+) -> AsyncIterator[httpx.AsyncClient]:
+    """Starts `user`'s console for `at`, or for the root, and yields an HTTP client that has the access key."""
+    context = Context(server=(at or fleet.root).address, tls=str(fleet.credentials_of(user)))
+    async with AsyncClient(context) as client:
+        app = create_app(KeyAuthenticator(Console(client, _RENDERER), _RENDERER, "key"))
+        async with httpx.AsyncClient(
+            transport=httpx.ASGITransport(app), base_url="http://127.0.0.1/"
+        ) as browser:
+            await browser.get("/?key=key")
+            yield browser
+
+
 def console_page(
     fleet: Fleet,
     path: str,
@@ -34,22 +51,16 @@ def console_page(
     """
 
     async def get() -> httpx.Response:
-        context = Context(server=(at or fleet.root).address, tls=str(fleet.credentials_of(user)))
-        async with AsyncClient(context) as client:
-            app = create_app(KeyAuthenticator(Console(client, _RENDERER), _RENDERER, "key"))
-            async with httpx.AsyncClient(
-                transport=httpx.ASGITransport(app), base_url="http://127.0.0.1"
-            ) as browser:
-                await browser.get("/?key=key")
-                if selected_domain:
-                    await browser.get(f"/domains/{selected_domain}/nodes")
-                page = await browser.get(path, follow_redirects=True)
-                for typed in submissions:
-                    text = _UNCHECKED.sub("", page.text)
-                    fields = re.findall(r' name="([^"]+)"[^>]* value="([^"]*)"', text)
-                    fields += re.findall(r'<textarea[^>]* name="([^"]+)"[^>]*>([^<]*)', text)
-                    form = {name: html.unescape(value) for name, value in fields} | typed
-                    page = await browser.post(page.url.path, data=form, follow_redirects=True)
-                return page
+        async with console_client(fleet, user=user, at=at) as browser:
+            if selected_domain:
+                await browser.get(f"/domains/{selected_domain}/nodes")
+            page = await browser.get(path, follow_redirects=True)
+            for typed in submissions:
+                text = _UNCHECKED.sub("", page.text)
+                fields = re.findall(r' name="([^"]+)"[^>]* value="([^"]*)"', text)
+                fields += re.findall(r'<textarea[^>]* name="([^"]+)"[^>]*>([^<]*)', text)
+                form = {name: html.unescape(value) for name, value in fields} | typed
+                page = await browser.post(page.url.path, data=form, follow_redirects=True)
+            return page
 
     return fleet.clock.run(get())

@@ -61,6 +61,20 @@ def test_referenced_modules_exist() -> None:
     assert not {name for name in named if f"/{name}\n" not in existing}
 
 
+def test_every_required_ui_element_names_an_existing_browser_test() -> None:
+    page = (DOCS / "design" / "requirements.md").read_text()
+    tables = page.partition("## UI elements")[2].partition("### Omitted UI elements")[0]
+    rows = re.findall(r"^\| (?!Element \|).*", tables, re.MULTILINE)
+    assert rows
+    for row in rows:
+        tests = re.findall(r"`([\w/]+\.py)::(\w+)`", row)
+        assert tests, row
+        for file, name in tests:
+            path = ROOT / (file if "/" in file else f"tests/release/console/{file}")
+            takes_browser = rf"^def {name}\([^)]*: (Browser|Page)\b"
+            assert re.search(takes_browser, path.read_text(), re.MULTILINE), row
+
+
 def shell_lines(page: Path) -> list[str]:
     """Command lines of the page's shell sessions, continued ones joined, prompts and comments dropped."""
     fences = re.findall(r"^ *```(\w+)\n(.*?)^ *```", page.read_text(), re.DOTALL | re.MULTILINE)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from playwright.sync_api import Browser, Page, expect
+from playwright.sync_api import Browser, Page, Route, expect
 
 from tools.lab.waiting import DEADLINE_S
 
@@ -21,12 +21,23 @@ BARRIERS = """async () => {
 
 
 @contextmanager
-def opened(browser: Browser, address: str, *, scripts: bool = True) -> Iterator[Page]:
-    """A page that has opened the console. What the browser complains about, and requests to others, fail the test."""
+def opened(
+    browser: Browser,
+    address: str,
+    *,
+    scripts: bool = True,
+    serve: Callable[[Route], None] | None = None,
+) -> Iterator[Page]:
+    """A page that has opened the console. What the browser complains about, and requests to others, fail the test.
+
+    If `serve` is given, it answers all requests instead of the network.
+    """
     home = address.partition("?")[0]
     complaints: list[str] = []
     with browser.new_context(base_url=home, java_script_enabled=scripts) as context:
         context.set_default_timeout(DEADLINE_S * 1000)
+        if serve:
+            context.route("**/*", serve)
         page = context.new_page()
         page.on("console", lambda message: complaints.append(f"{page.url}: {message.text}"))
         page.on("pageerror", lambda error: complaints.append(str(error)))

@@ -1,0 +1,101 @@
+"""Shows an in-process fleet in a real browser, for states that are transient or costly with real processes.
+
+Playwright intercepts the browser's requests, and the real console answers them on the fleet's event loop. The virtual
+clock stands still between requests, so a state lasts until the test advances the clock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Awaitable, Iterator
+from contextlib import AsyncExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import pytest
+from axe_playwright_python.base import AXE_SCRIPT
+from playwright.sync_api import Browser, Locator, Page, Route, expect
+
+from souverix.console.frame import STATIC
+from tests.confinement import confined
+from tests.fleet.console import console_client
+from tests.fleet.fleet import ADMIN, Fleet
+from tests.fleet.runtime import simulated_hosts
+from tests.process.console.windows import BARRIERS, opened
+from tools.lab.browser import PHONE, WIDE
+
+
+@contextmanager
+def run_fleet(directory: Path) -> Iterator[Fleet]:
+    """Runs a new federation. The browser must already be running, because the block cannot start processes."""
+    with pytest.MonkeyPatch.context() as patch:
+        _allow_nested_loops(patch)
+        with confined(patch), simulated_hosts(patch) as clock, Fleet(directory, clock) as fleet:
+            fleet.init()
+            yield fleet
+
+
+def _allow_nested_loops(patch: pytest.MonkeyPatch) -> None:
+    """Lets the fleet's event loop run, although Playwright's suspended loop is marked as running in this thread."""
+    run_until_complete = asyncio.BaseEventLoop.run_until_complete
+
+    def run_nested(loop: asyncio.BaseEventLoop, work: Awaitable[Any]) -> Any:
+        suspended = asyncio._get_running_loop()  # noqa: SLF001 asyncio has no public equivalent
+        asyncio._set_running_loop(None)  # noqa: SLF001
+        try:
+            return run_until_complete(loop, work)
+        finally:
+            asyncio._set_running_loop(suspended)  # noqa: SLF001
+
+    patch.setattr(asyncio.BaseEventLoop, "run_until_complete", run_nested)
+
+
+@contextmanager
+def open_console(browser: Browser, fleet: Fleet, user: str = ADMIN) -> Iterator[Page]:
+    """Opens `user`'s console for the root controller. After a redirect, the page keeps the URL that it requested."""
+    stack = AsyncExitStack()
+    client = fleet.clock.run(stack.enter_async_context(console_client(fleet, user=user)))
+
+    def serve(route: Route) -> None:
+        request = route.request
+        if (path := urlsplit(request.url).path).startswith("/static/"):
+            # Starlette reads files in threads that the virtual clock would not wait for.
+            route.fulfill(path=STATIC / path.removeprefix("/static/"))
+            return
+        # The client keeps the cookies, including the access key.
+        headers = {name: value for name, value in request.headers.items() if name != "cookie"}
+        forwarded = client.build_request(
+            request.method, request.url, headers=headers, content=request.post_data_buffer
+        )
+        # Playwright does not intercept the request that follows a redirect.
+        response = fleet.clock.run(client.send(forwarded, follow_redirects=True))
+        route.fulfill(
+            status=response.status_code, headers=dict(response.headers), body=response.content
+        )
+
+    try:
+        with opened(browser, str(client.base_url), serve=serve) as page:
+            page.set_viewport_size(WIDE)
+            yield page
+            page.goto("about:blank")  # Stops the polling for updates.
+    finally:
+        fleet.clock.run(stack.aclose())
+
+
+def expect_shown(element: Locator, *patterns: str) -> None:
+    """Asserts that an element's visible text matches each regular expression. A space matches any white space."""
+    expect(element).to_be_visible()
+    for pattern in patterns:
+        expected = re.compile(pattern.replace(" ", r"\s+"), re.IGNORECASE)
+        expect(element).to_contain_text(expected, use_inner_text=True)
+
+
+def assert_accessible(page: Page) -> None:
+    """Asserts that a page passes axe and fits the screen, on a phone in dark mode and on a laptop in light mode."""
+    page.evaluate(AXE_SCRIPT)
+    for size in (PHONE, WIDE):
+        page.set_viewport_size(size)
+        page.emulate_media(color_scheme="dark" if size is PHONE else "light")
+        assert page.evaluate(BARRIERS) == []
