@@ -11,6 +11,7 @@ import httpx
 
 from tests.fleet.console import console_page
 from tests.fleet.fleet import Fleet
+from tests.fleet.wide import add_regions
 
 EDIT, CREATE = "/do/edit-policy?name=global/sip", "/do/create-policy?domain=global"
 
@@ -126,3 +127,14 @@ def test_a_malformed_name_in_the_text_is_not_blamed_on_the_controller(fleet: Fle
 
     assert get_form(page)["document"].strip() == document
     assert "the controller returned" not in page.text
+
+
+def test_the_plan_names_only_a_few_unreachable_domains(fleet: Fleet) -> None:
+    (region,) = add_regions(fleet, regions=1, zones=10)
+    region.set_links(range(10), is_up=False)
+    fleet.advance(seconds=15)
+
+    document = "policy: {name: global/sip, spec: {components: {sip: {targetVersion: '2'}}}}"
+    plan = console_page(fleet, CREATE, {"document": document}).text
+    assert plan.count("cannot be reached") == 8
+    assert "current data from 2 more domains" in plan

@@ -23,10 +23,11 @@ from controller.replica.node_rules import get_current_freshness
 from controller.replica.replica import Replica
 from federation.state.data_policy import OBSERVATIONS, restricting_domain
 from federation.state.state import FederationState
+from souverix.formatting import format_count
 from souverix.v1.plan_pb2 import PlannedSite, RolloutPlan
 from souverix.v1.rollout_pb2 import RolloutStrategy, RolloutWaveCounts
 
-#: Maximum number of keys, versions or domains in one warning.
+#: Maximum number of keys, versions or domains in one warning, and of warnings that name an unreachable domain.
 MAX_LISTED: Final = 8
 
 
@@ -192,9 +193,12 @@ def coverage_warnings(replica: Replica, owner: str, plan: RolloutPlan) -> Iterat
     # The plan already names its sites.
     in_sites = (domain for site in plan.sites for domain in tree.list_subtree(site.domain))
     planned = set(filter(freshness.is_air_gapped, in_sites))
-    yield from freshness.explain_unreachable(
+    unreachable = freshness.explain_unreachable(
         [domain for domain in tree.list_subtree(owner) if domain not in planned]
     )
+    yield from unreachable[:MAX_LISTED]
+    if omitted := unreachable[MAX_LISTED:]:
+        yield f"no current data from {format_count(len(omitted), 'more domain')}"
     if (
         (unread := replica.nodes.list_unread()) is None
         or unread
