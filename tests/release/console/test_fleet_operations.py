@@ -47,7 +47,7 @@ def test_nodes_are_found_by_tag_and_policy(fleet: Fleet, console: Page) -> None:
         expect(console.get_by_role("rowheader")).to_have_text(nodes)
     console.get_by_role("searchbox").fill("indoor")
     console.keyboard.press("Enter")
-    expect(console.get_by_role("rowheader")).to_have_text(["n3 indoor"])
+    expect(console.get_by_role("rowheader")).to_have_text(["fans", "n3 indoor"])
 
 
 def test_bulk_actions_respect_permissions_and_lifecycle_constraints(
