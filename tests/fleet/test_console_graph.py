@@ -26,9 +26,9 @@ def test_a_partitioned_zone_shows_its_link_and_nothing_in_it_is_green(fleet: Fle
     fleet.root.ctl("create policy global/base --config app:port=1 --yes")
     fleet.advance(seconds=200)
 
-    for colour in ("connectivity", "health"):
+    for colour, shade in {"connectivity": "was live", "health": "unknown"}.items():
         page = console_page(fleet, f"/?colour={colour}&selected=nodes/n1")
-        assert 'title="n1: unknown"' in page.text
+        assert re.search(f'title="n1: {shade}"[^>]*><span class="symbol shade-unknown"', page.text)
     text = text_of(page)
     assert re.search(r"continuous disconnected lag 3m ↓ [1-9]\d* queued zone local", text)
     assert "Master-of-record zone-control Autonomy full" in text

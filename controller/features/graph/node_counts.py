@@ -63,6 +63,9 @@ class NodeCounter:
         if not counts.modes:
             for mode, count in self._count("mode", rows):
                 counts.modes.add(mode=mode, node_count=count)
+        for mode, count in self._count("last_known_mode", rows):
+            if mode:
+                counts.last_known_modes.add(mode=mode, node_count=count)
         for health, count in self._count("current_health", rows):
             counts.healths.add(health=health, node_count=count)
             if health == node_pb2.RUNTIME_HEALTH_FAILED:

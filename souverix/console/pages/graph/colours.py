@@ -24,6 +24,11 @@ _MODES = {
     mode: Shade(style.label, style.symbol, style.css_class) for mode, style in MODES.items() if mode
 }
 
+_LAST_KNOWN_MODES = {
+    mode: Shade(f"was {shade.label}", shade.symbol, UNKNOWN.css_class)
+    for mode, shade in _MODES.items()
+}
+
 _HEALTHS: dict[int, Shade] = {
     node_pb2.RUNTIME_HEALTH_OK: Shade("healthy", "✓", "shade-good"),
     node_pb2.RUNTIME_HEALTH_DEGRADED: Shade("degraded", "▲", "shade-warn"),
@@ -44,7 +49,7 @@ _ROLLOUT_FIELDS = {
     Shade("held back", "▲", "shade-warn"): ("deferred", "blocked", "unapplied", "overridden"),
     Shade("failed", "✕", "shade-bad"): ("failed", "stuck", "silent"),
 }
-_NOT_SELECTED = Shade("not in this rollout", "-", "shade-none")
+_NOT_SELECTED = Shade("not in this rollout", "□", "shade-none")
 
 #: The symbols of the most frequent versions.
 _VERSION_SYMBOLS = "ABCD"
@@ -57,14 +62,19 @@ class Colouring(NamedTuple):
     #: All shades except `UNKNOWN`.
     shades: Iterable[Shade]
     count_known: Callable[[Branch], Mapping[Shade, int]]
+    #: Whether a single node behind an unreachable controller shows its last known mode. Totals count it as unknown,
+    #: because they have no age.
+    shows_last_known_mode: bool = False
 
     @property
     def legend(self) -> list[Shade]:
-        """Every shade that a node can have."""
+        """The shades of all current states."""
         return [*self.shades, UNKNOWN]
 
     def count_nodes(self, branch: Branch) -> dict[Shade, int]:
         """Returns the non-zero counts of a branch's nodes, in the order of the legend."""
+        if self.shows_last_known_mode and (modes := branch.vertex.node.last_known_modes):
+            return {_LAST_KNOWN_MODES.get(modes[0].mode, UNKNOWN): 1}
         known = self.count_known(branch)
         counts = {shade: known.get(shade, 0) for shade in self.shades}
         counts[UNKNOWN] = branch.node_count - sum(counts.values())
@@ -87,7 +97,7 @@ def create_colouring(colour: str, root: Branch) -> Colouring:
         case "rollout":
             return Colouring([*_ROLLOUT_FIELDS, _NOT_SELECTED], _count_rollout)
         case _:
-            return _colour_by_enum("modes", "mode", _MODES)
+            return _colour_by_enum("modes", "mode", _MODES)._replace(shows_last_known_mode=True)
 
 
 def _colour_by_enum(list_field: str, enum_field: str, shades: Mapping[int, Shade]) -> Colouring:
