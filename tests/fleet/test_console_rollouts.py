@@ -51,6 +51,17 @@ def test_a_revision_is_rolled_back(fleet: Fleet, action: str, is_degraded: bool)
     assert ("aborted" in console_page(fleet, "/nodes/n1").text) is is_degraded
 
 
+def test_an_unapproved_rollout_shows_where_it_waits_and_its_yaml(fleet: Fleet) -> None:
+    fleet.root.ctl("create policy global/base --config app:port=1 --needs-approval --yes")
+    fleet.advance(seconds=5)
+
+    text = console_page(fleet, "/domains/global/rollouts/base").text
+
+    assert "Not started" in text
+    assert "before the first wave" in text
+    assert "needsApproval: true" in text
+
+
 def test_a_stable_revision_cannot_be_aborted(fleet: Fleet) -> None:
     fleet.add_node("n1")
     fleet.root.ctl("create policy global/sip --config app:port=1 --soak-time 1s --yes")

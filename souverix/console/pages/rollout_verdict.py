@@ -104,10 +104,15 @@ def find_wait(rollout: Rollout, report: ExplainRolloutResponse) -> Wait | None:
     candidates = [row for row in report.progress if not _is_idle_in_open_waves(rollout, row)]
     for statuses in _AWAITED_STATUSES.get(state, ()):
         if rows := [row for row in candidates if row.status in statuses]:
-            waves = [row.example.wave for row in rows if row.example.wave]
+            waves = filter(None, (row.example.wave or _find_unfinished_wave(row) for row in rows))
             has_waves = bool(rollout.strategy.waves) and state != "tail"
             return Wait(rows, min(waves, default=0) if has_waves else 0)
     return None
+
+
+def _find_unfinished_wave(row: RolloutProgress) -> int:
+    """Returns the number of a domain's first wave that has nodes left to update, or 0."""
+    return next((number for number, cell in enumerate(row.waves, 1) if not _are_updated([cell])), 0)
 
 
 def _is_idle_in_open_waves(rollout: Rollout, row: RolloutProgress) -> bool:

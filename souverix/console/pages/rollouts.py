@@ -10,6 +10,7 @@ from typing import Any
 
 from google.protobuf.json_format import MessageToDict
 
+from souverix.cli.output.json_yaml import write_yaml
 from souverix.client import ApiError, AsyncClient, StatusCode
 from souverix.client.rollouts import (
     count_updated_nodes,
@@ -112,7 +113,7 @@ async def show_rollout(
         _get_policy_or_job(client, rollout),
         _list_revisions(client, rollout),
     )
-    spec = MessageToDict(source.spec, preserving_proto_field_name=True) if source else {}
+    spec = MessageToDict(source.spec) if source else {}
     values = {
         "rollout": rollout,
         "is_job": is_job(rollout),
@@ -131,7 +132,8 @@ async def show_rollout(
         "wave_states": describe_waves(rollout, nodes.reply),
         "sites": sorted(nodes.reply.sites, key=_rank_site),
         "nodes": nodes,
-        "content": json.dumps(spec, indent=2, ensure_ascii=False, sort_keys=True),
+        # Sort the keys, because protobuf maps have no stable order.
+        "content": write_yaml(json.loads(json.dumps(spec, sort_keys=True))),
         "denial": denial,
         "controls": [control for control in CONTROLS if not no_effect_reason(control, rollout)],
     }

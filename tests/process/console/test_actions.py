@@ -167,7 +167,7 @@ def test_unauthorized_user_sees_why_an_action_is_unavailable(running: Running) -
 def test_approval_applies_only_to_the_displayed_content(running: Running) -> None:
     name = f"domains/{TOP}/policies/careful"
     running.ctl("create", "policy", f"{TOP}/careful", "--version", "app=4.0", "--needs-approval")
-    running.waits_for(f"/domains/{TOP}/rollouts/careful", '"target_version": "4.0"')
+    running.waits_for(f"/domains/{TOP}/rollouts/careful", "targetVersion: '4.0'")
     assert "has changed since" in running.operator.ask("approve-rollout", name=name, etag="old")
     running.ctl("delete", "policy", f"{TOP}/careful")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from souverix.console.pages.rollout_verdict import build_verdict, describe_waves
+from souverix.console.pages.rollout_verdict import build_verdict, describe_waves, find_wait
 from souverix.v1.rollout_pb2 import ExplainRolloutResponse, Rollout, RolloutProgress
 
 
@@ -22,6 +22,16 @@ def test_only_current_success_is_green(state: str, row: RolloutProgress, tone: s
     share = Rollout(state=f"ROLLOUT_STATE_{state}", share_domain="zone", strategy={})
 
     assert build_verdict(share, ExplainRolloutResponse(progress=[row])).tone == tone
+
+
+def test_the_awaited_wave_of_an_unreachable_domain_follows_from_its_counts() -> None:
+    rollout = Rollout(state="ROLLOUT_STATE_RUNNING", released_waves=2, strategy={"waves": [{}]})
+    row = RolloutProgress(status="unreachable", waves=[{"succeeded": 1}, {"deferred": 1}])
+
+    wait = find_wait(rollout, ExplainRolloutResponse(progress=[row]))
+
+    assert wait is not None
+    assert wait.wave == 2
 
 
 def test_a_wave_is_not_done_while_an_unreported_domain_has_nodes_left() -> None:
