@@ -1,7 +1,7 @@
 """`python -m tests.release.console.pictures DIRECTORY`: takes screenshots of the console.
 
-The documentation's screenshots go to `docs/pictures`. DIRECTORY receives each kind of page in both themes, at laptop and
-phone widths.
+The documentation's screenshots go to `docs/pictures`. DIRECTORY receives each kind of page in both themes, at laptop
+and phone widths.
 """
 
 from __future__ import annotations
