@@ -72,7 +72,7 @@ def illustrate_demo(browser: Browser, directory: Path) -> None:
                 page.screenshot(path=DOCS / f"{name}.png", animations="disabled")
             demo.uplink.cut()
             page.goto("/")
-            expect(page.get_by_text("unreachable for").first).to_be_visible()
+            expect(page.get_by_text("unreachable for 1m").first).to_be_visible(timeout=180_000)
             page.screenshot(path=DOCS / "fleet.png", animations="disabled")
 
 
