@@ -56,6 +56,9 @@ def test_a_zone_viewer_can_outline_an_inherited_policy(fleet: Fleet) -> None:
 
 def test_healthy_zones_are_grouped_and_can_be_expanded(fleet: Fleet) -> None:
     add_regions(fleet, regions=1, zones=40)
+    collapsed = console_page(fleet, "/?collapsed=domains/region-0")
+    assert "subdomain offline unhealthy nodes" in text_of(collapsed)
+
     page = console_page(fleet, "/domains/region-0")
     assert page.text.count('class="vertex ') < 20
     [url] = re.findall(r'(?i)id="toggle/domain-groups/region-0/healthy"\s+href="([^"]*)', page.text)

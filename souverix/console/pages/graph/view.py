@@ -53,6 +53,8 @@ _STATUSES: dict[int, StatusStyle] = {
     graph_pb2.DOMAIN_STATUS_HEALTHY: StatusStyle("healthy", "good"),
 }
 
+_UNHEALTHY = (node_pb2.RUNTIME_HEALTH_DEGRADED, node_pb2.RUNTIME_HEALTH_FAILED)
+
 #: The vocabulary that the graph's templates need.
 TEMPLATE_VALUES = {
     "COLOURS": COLOURS,
@@ -135,7 +137,19 @@ class GraphView:
             return StatusStyle("empty")
         return _STATUSES.get(branch.entry.status, StatusStyle("health unknown"))
 
-    def hidden_problem(self, branch: Branch) -> StatusStyle | None:
+    def hidden_problems(self, branch: Branch) -> list[StatusStyle]:
+        """Returns the badges of a collapsed domain. A worse problem does not hide its unhealthy nodes."""
+        worst = self._find_worst_hidden_problem(branch)
+        problems = [worst] if worst else []
+        unhealthy = _STATUSES[graph_pb2.DOMAIN_STATUS_UNHEALTHY]
+        has_unhealthy_nodes = any(
+            count.node_count for count in branch.nodes.healths if count.health in _UNHEALTHY
+        )
+        if has_unhealthy_nodes and not branch.entry.expanded and worst != unhealthy:
+            problems.append(unhealthy)
+        return problems
+
+    def _find_worst_hidden_problem(self, branch: Branch) -> StatusStyle | None:
         """Returns the worst problem in a collapsed domain, unless the domain's card already shows it."""
         entry = branch.entry
         if entry.expanded or entry.status == graph_pb2.DOMAIN_STATUS_CONFLICTED:
