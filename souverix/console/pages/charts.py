@@ -72,7 +72,7 @@ def draw_time_series(
     """Draws a time series as a column chart.
 
     Args:
-        periods: The start, end and value of each column. A period without a value is drawn in grey.
+        periods: The start, end and value of each column. A period without a value is hatched.
         scales: Candidate maximums for the y-axis, in ascending order. The first that fits all values is used.
         format_value: Formats a value for labels and tooltips.
         baseline: The value at which to draw a dashed line, or 0 for no line.
@@ -89,7 +89,7 @@ def draw_time_series(
             Markup(
                 '<rect class="{}" x="{:.1f}" y="{:.1f}" width="{:.1f}" height="{:.1f}"><title>{}</title></rect>'
             ).format(
-                "left" if value is None else "done",
+                "no-data" if value is None else "done",
                 WIDTH * (start - chart_start).total_seconds() / duration_s,
                 HEIGHT - height,
                 WIDTH * (end - start).total_seconds() / duration_s,

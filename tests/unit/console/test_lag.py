@@ -49,7 +49,7 @@ def test_chart_scales_values_and_preserves_gaps() -> None:
     chart = draw_time_series(parts, (60, 300), format_whole_duration, 45)
     assert "peak 30s" in chart
     assert '<rect class="done" x="250.0" y="50.0" width="250.0" height="50.0">' in chart
-    assert '<rect class="left" x="500.0" y="0.0" width="500.0" height="100.0">' in chart
+    assert '<rect class="no-data" x="500.0" y="0.0" width="500.0" height="100.0">' in chart
     assert "no data" in chart
     assert '<line class="usual" x1="0" x2="1000" y1="25.0" y2="25.0"/>' in chart
 
