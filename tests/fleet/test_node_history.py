@@ -66,10 +66,10 @@ def test_rollback_is_listed_once_and_explained_in_the_summary(fleet: Fleet) -> N
 
 def test_a_degraded_or_quarantined_node_is_not_summarized_as_ok(fleet: Fleet) -> None:
     add_node_with_failed_update(fleet)
-    assert read_summary(fleet).startswith("Health degraded Node reports ok")
+    assert re.match("Lifecycle degraded .*rolled back Health ok", read_summary(fleet))
 
     fleet.root.ctl("set lifecycle n1 quarantine --reason suspicious --exit-condition inspected")
-    assert read_summary(fleet).startswith("Health quarantined")
+    assert read_summary(fleet).startswith("Lifecycle quarantined")
 
 
 def test_summary_shows_the_last_known_good_versions(fleet: Fleet) -> None:

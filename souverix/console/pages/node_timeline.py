@@ -274,7 +274,9 @@ def describe_event(event: TimelineEvent) -> Entry:
             change, _, reason = event.text.partition(": ")
             return _describe_update(time, event.component, change, state, reason)
         case history_pb2.EVENT_KIND_ATTESTATION:
-            return Entry("observation", time, "attestation", state, humanize_name(event.text))
+            # The chain of custody reserves "verified" for a TPM's proof, which the event does not show.
+            result = "measurements match" if state == "verified" else state
+            return Entry("observation", time, "attestation", result, humanize_name(event.text))
         case history_pb2.EVENT_KIND_LOCAL:
             return _describe_local_event(event)
     record = event.record

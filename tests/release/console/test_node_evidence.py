@@ -148,6 +148,7 @@ def test_a_changed_file_fails_the_attestation(fleet: Fleet, console: Page) -> No
     fleet.root.ctl("set attestation-policy global --pin files")
     fleet.advance(seconds=10)
     expect_shown(open_custody_link(console, "Attestation", "reported"), "the measurements match")
+    expect_shown(console.locator("#timeline"), "attestation measurements match")
 
     measured.write_text("mode = open\n")
     fleet.root.ctl("create attestation n1 --wait", code=ExitCode.FAILED)
