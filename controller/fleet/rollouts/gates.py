@@ -81,7 +81,7 @@ def why_unapproved(history: PolicyHistory) -> str:
         change = f"the new strategy of {change}"
     approval_domain = history.latest.record.approval_domain
     suffix = f", as required by domains/{approval_domain}" if approval_domain else ""
-    return f"another user must approve {change}{suffix}"
+    return f"a user other than the author must approve {change}{suffix}"
 
 
 def why_release_changed(state_view: StateView, revision: Revision) -> str:

@@ -81,7 +81,7 @@ def read_job(state_view: StateView, name: str, domain: str = "") -> Job | None:
 def why_unapproved(job: Job) -> str:
     """Returns why a job is waiting for approval, or an empty string if it is not."""
     is_waiting = job.spec.strategy.needs_approval and job.marks.approval is None
-    return "another user must approve the job" if is_waiting else ""
+    return "a user other than the author must approve the job" if is_waiting else ""
 
 
 def get_job_restrictions(state_view: StateView, job: Job, domain: str, now_ms: int) -> Restrictions:

@@ -76,7 +76,7 @@ def show_rollout(session: Session, rollout: rollout_pb2.Rollout) -> None:
     if rollout.awaits_approval:
         approve_flag = "--job" if is_job(rollout) else f"--revision {rollout.revision}"
         output.note(
-            "another user must approve this rollout: souverixctl rollout approve "
+            "a user other than the author must approve this rollout: souverixctl rollout approve "
             f"{scoped_id(rollout)} {approve_flag}"
         )
     elif rollout.approver:
