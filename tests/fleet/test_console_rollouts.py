@@ -12,6 +12,8 @@ from souverix.v1 import attention_pb2
 from tests.fleet.console import console_page
 from tests.fleet.fleet import Fleet
 from tests.fleet.node_config import config_of
+from tests.fleet.wide import add_regions
+from tests.process.console.consoles import text_of
 
 POLICY, PAGE = "domains/global/policies/sip", "/domains/global/rollouts/sip"
 
@@ -58,6 +60,7 @@ def test_an_unapproved_rollout_shows_where_it_waits_and_its_yaml(fleet: Fleet) -
     text = console_page(fleet, "/domains/global/rollouts/base").text
 
     assert "Not started" in text
+    assert "user other than the author must approve" in text
     assert "before the first wave" in text
     assert "needsApproval: true" in text
 
@@ -224,6 +227,18 @@ def test_the_page_shows_where_a_rollout_is_waiting(fleet: Fleet) -> None:
     assert "No failures known in zone, but the data is not current" in share
     assert "<dt>Waiting in" not in share
     assert "sign mode-autonomous" not in console_page(fleet, PAGE, at=zone).text
+
+
+def test_rows_agree_with_the_total_before_a_region_reports(fleet: Fleet) -> None:
+    add_regions(fleet, regions=1, zones=4)
+    fleet.root.ctl("create policy global/sip --config gateway:port=1 --soak-time 1h --yes")
+    fleet.advance(seconds=10)
+
+    text = text_of(console_page(fleet, PAGE))
+
+    assert "0 of 4 4 deferred" in text
+    assert text.count("0 of 1 1 deferred") == 4
+    assert "z0000-gw-0 deferred no report on this rollout yet from z0000" in text
 
 
 def test_a_zone_user_sees_the_outcome_of_only_that_zone(fleet: Fleet) -> None:

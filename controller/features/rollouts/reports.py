@@ -124,8 +124,14 @@ class RolloutReports(ServicePart):
         unreachable = set(freshness.unexpectedly_unreachable(subtree))
         domain_reports: list[_DomainReport] = []
         groups = self._replica.nodes.groups
+        unreported: set[str] = set()
         for name in subtree:
             if rollout := read_rollout(state, run._replace(domain=name)):
+                if not rollout.is_lead and (
+                    state.authority.records[name].parent in unreported
+                    or not rollout.matches_record(read_run_record(state, run, name))
+                ):
+                    unreported.add(name)
                 selection = RolloutNodes(state, rollout).select(
                     take_node_snapshot(self._replica, freshness, [name]), groups=groups
                 )
@@ -138,6 +144,7 @@ class RolloutReports(ServicePart):
                         name in unreachable,
                         freshness.is_air_gapped(name),
                         freshness.measure_replay(name) is not None,
+                        name in unreported,
                     )
                 )
                 await asyncio.sleep(0)
@@ -239,6 +246,13 @@ class _DomainReport(NamedTuple):
     is_unreachable: bool
     is_air_gapped: bool
     is_replaying: bool
+    #: Whether the domain, or a domain that relays its counts, has yet to report on the rollout.
+    is_unreported: bool
+
+    @property
+    def is_progress_unknown(self) -> bool:
+        """Whether the domain's active nodes count as deferred, as they do in the rollout's totals."""
+        return self.is_unreachable or self.is_unreported
 
     def count_remaining_nodes(self) -> int:
         """Returns how many of the domain's own nodes are not known to have finished their update."""
@@ -250,7 +264,7 @@ class _DomainReport(NamedTuple):
         if self.rollout.target != target:
             # For example, the revision is withheld from a site. Success with another revision is no progress.
             waves = [Counts(deferred=count_nodes([wave], *NODE_STATES)) for wave in waves]
-        elif self.is_unreachable:
+        elif self.is_progress_unknown:
             defer_active_nodes(waves)
         return sum_by_wave([[Counts()] * wave_count, waves])
 
@@ -328,7 +342,7 @@ class _DomainReport(NamedTuple):
         if job and job.has_expired(selection.snapshot.now_ms):
             # Steps of expired jobs are pruned, so a node without a step may still have run the job.
             is_shown &= ~selection.flag_mask("is_behind")
-        is_unknown = selection.in_state(*ACTIVE) & self.is_unreachable
+        is_unknown = selection.in_state(*ACTIVE) & self.is_progress_unknown
         states = np.where(is_unknown, NODE_STATES.index("deferred"), selection.states)
         count = len(states)
         table = np.stack(
@@ -365,6 +379,10 @@ class _DomainReport(NamedTuple):
             case "deferred" if self.is_unreachable:
                 condition = "catching up" if self.is_replaying else "disconnected"
                 node.reason = f"domain {run.domain} is {condition}, so the node's state is unknown"
+            case "deferred" if (
+                self.is_unreported and NODE_STATES[selection.states[index]] in ACTIVE
+            ):
+                node.reason = f"no report on this rollout yet from {run.domain}"
             case "deferred" if not node_class.is_behind:
                 node.reason = "the node has not recovered from an earlier update"
             case "deferred" if self.rollout.local_stops and not node_class.may_step:

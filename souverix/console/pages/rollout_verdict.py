@@ -130,7 +130,7 @@ def describe_waves(rollout: Rollout, report: ExplainRolloutResponse) -> list[str
     """Returns a label for the state of each wave, including the last wave of remaining nodes."""
     labels = [""] * (len(rollout.strategy.waves) + 1)
     is_staging = enum_label(rollout, "state") in ("running", "paused")
-    # The rollout's own counts omit air-gapped sites, and domains that have not reported on the revision.
+    # The rollout's own counts omit air-gapped sites.
     rows = [rollout.waves, *(row.waves for row in report.progress)]
     for index in range(len(labels)):
         cells = [waves[index] for waves in rows if index < len(waves)]
