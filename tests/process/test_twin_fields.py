@@ -83,7 +83,7 @@ HOST = {
     "proc/uptime": "12.5 20.0",
     "proc/sys/kernel/ostype": "Linux",
     "proc/sys/kernel/hostname": NODE,
-    "etc/os-release": "ID=debian\nNAME=Debian\nVERSION_ID=12",
+    "etc/os-release": "ID=debian\nNAME=Debian\nVERSION_ID=12\nIMAGE_VERSION=7",
     "sys/block/vda/size": "2048",
     "sys/block/vda/device/model": "D",
     "sys/block/vda/device/serial": "D1",

@@ -32,6 +32,9 @@ def fill_artifacts(node: node_pb2.Node, supply_policy: AdmissionPolicy) -> None:
     _fill_firmware(node, supply_policy)
     for installed in list_installed_components(node.actual_state):
         _fill_component(node, supply_policy, installed)
+    software, booted_version = node.supply_chain.software, node.inventory.os.image_version
+    if booted_version and not software.HasField("os_image"):
+        software.os_image.version = booted_version
 
 
 def _fill_firmware(node: node_pb2.Node, supply_policy: AdmissionPolicy) -> None:

@@ -69,8 +69,9 @@ def collect_inventory(host: Host, now_us: int) -> ObservedInventory:
     if hardware := host.hardware():
         inventory.hardware.CopyFrom(hardware)
     packages = host.packages()
+    inventory.packages_error = packages.error
     chunks: dict[str, bytes] = {}
-    package_count = len(packages.debian) + len(packages.python)
+    package_count = len(packages.debian) + len(packages.rpm) + len(packages.python)
     if package_count:
         for blob in _build_package_blobs(
             packages, inventory.os.SerializeToString(deterministic=True)

@@ -1,4 +1,4 @@
-"""Implements the Host protocol for Linux by reading /proc, /sys, /etc and the dpkg status file.
+"""Implements the Host protocol for Linux by reading /proc, /sys, /etc and the package databases.
 
 A missing, unreadable or malformed file must never cause an error; the affected values are left unset. Tests point
 `root` at a fake file system tree.
@@ -6,13 +6,12 @@ A missing, unreadable or malformed file must never cause an error; the affected 
 
 from __future__ import annotations
 
-import contextlib
 import os
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -20,12 +19,13 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from souverix.node.clock import duration
 from souverix.node.host.measurements import Register, measure_agent_code, measure_file, measure_text
 from souverix.node.host.packages import (
-    DebianPackage,
+    PackageDatabaseError,
     Packages,
     interpreter_packages,
-    parse_dpkg_status,
     python_packages,
+    read_debian_packages,
 )
+from souverix.node.host.rpm_database import read_rpm_packages
 from souverix.v1 import node_pb2, observation_pb2, supply_chain_pb2
 
 SECTOR_BYTES = 512
@@ -44,6 +44,8 @@ PROGRAM_ROOT = Path(__file__).resolve().parents[3]
 
 _OCTAL_ESCAPE_PATTERN = re.compile(r"\\([0-7]{3})")
 _CARD = re.compile(r"card\d+")
+
+_Package = TypeVar("_Package")
 
 
 class LinuxHost:
@@ -71,17 +73,19 @@ class LinuxHost:
         )
 
     def packages(self) -> Packages:
-        """Returns the installed Debian packages, this interpreter's Python distributions, and its pinned conda
-        builds.
-        """
-        debian_packages: list[DebianPackage] = []
-        dpkg_status_file = self._root / "var/lib/dpkg/status"
-        # Read line by line, because the file is several megabytes and the process rarely returns peak memory to the OS.
-        with (
-            contextlib.suppress(OSError),
-            dpkg_status_file.open(encoding="utf-8", errors="replace") as lines,
-        ):
-            debian_packages = parse_dpkg_status(lines)
+        """Returns the system's packages, this interpreter's Python distributions, and its pinned conda builds."""
+        errors: list[str] = []
+
+        def collect(read: Callable[[Path], list[_Package]]) -> tuple[_Package, ...]:
+            try:
+                return tuple(read(self._root))
+            except PackageDatabaseError as error:
+                errors.append(str(error))
+                return ()
+
+        debian_packages, rpm_packages = collect(read_debian_packages), collect(read_rpm_packages)
+        if not (debian_packages or rpm_packages or errors):
+            errors.append("no dpkg or RPM database lists any packages")
         conda_packages = interpreter_packages(
             Path(sys.prefix, "share/interpreter.toml"), os.uname().machine
         )
@@ -89,7 +93,12 @@ class LinuxHost:
             self._read_text(f"proc/sys/kernel/{name}") for name in ("osrelease", "version")
         )
         return Packages(
-            tuple(debian_packages), tuple(python_packages()), tuple(conda_packages), kernel.strip()
+            debian=debian_packages,
+            python=tuple(python_packages()),
+            conda=tuple(conda_packages),
+            rpm=rpm_packages,
+            running_kernel=kernel.strip(),
+            error="; ".join(errors),
         )
 
     def hardware(self) -> supply_chain_pb2.HardwareIdentity | None:
@@ -317,6 +326,7 @@ class LinuxHost:
             id=fields.get("ID", ""),
             name=fields.get("NAME", ""),
             version=fields.get("VERSION", "") or fields.get("VERSION_ID", ""),
+            image_version=_find_image_version(fields),
         )
 
     def _read_number(self, path: str, name: str) -> int:
@@ -342,6 +352,18 @@ class LinuxHost:
         """Returns the sorted paths in `directory` that match `pattern`, relative to the root."""
         matches = (self._root / directory).glob(pattern)
         return sorted(str(path.relative_to(self._root)) for path in matches)
+
+
+def _find_image_version(os_release: Mapping[str, str]) -> str:
+    """Returns the version of the booted OS image, or an empty string if os-release does not describe an image.
+
+    The os-release file is part of the image, so a staged update does not change it before the reboot.
+    """
+    if version := os_release.get("OSTREE_VERSION") or os_release.get("IMAGE_VERSION"):
+        return version
+    # RHCOS has ID=rhcos up to OpenShift 4.18. From 4.19, it has ID=rhel and is marked as a variant.
+    is_coreos = os_release.get("ID") == "rhcos" or os_release.get("VARIANT_ID") == "coreos"
+    return os_release.get("VERSION", "").partition(" ")[0] if is_coreos else ""
 
 
 def _parse_int(text: str) -> int:

@@ -36,6 +36,14 @@ UNPACKED_STATES = frozenset(
 _SINGLE_BUILT_USING = re.compile(r"(\S+) \(= (\S+)\)")
 
 
+class PackageDatabaseError(Exception):
+    """A package database exists, but cannot be read. The message is shown to users."""
+
+    def __init__(self, database: str, cause: Exception) -> None:
+        reason = cause.strerror if isinstance(cause, OSError) else None
+        super().__init__(f"failed to read {database}: {reason or cause}")
+
+
 @dataclass(frozen=True, slots=True, order=True)
 class DebianPackage:
     """One installed Debian package. `source` is empty if the source package has the same name and version."""
@@ -46,6 +54,24 @@ class DebianPackage:
     source: str = ""
     source_version: str = field(default="", compare=False)
     """Empty if equal to `version`. Excluded from comparisons, because the other fields already identify the package."""
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class RpmPackage:
+    """One installed RPM package."""
+
+    name: str
+    architecture: str
+    version: str
+    """The version and release, such as "3.0.7-27.el9"."""
+    epoch: int = 0
+    source_rpm: str = ""
+    """The source package's file name, such as "openssl-3.0.7-27.el9.src.rpm". Empty if unknown."""
+
+    @property
+    def full_version(self) -> str:
+        """The version with its non-zero epoch, such as "1:3.0.7-27.el9"."""
+        return f"{self.epoch}:{self.version}" if self.epoch else self.version
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -73,8 +99,11 @@ class Packages:
     debian: tuple[DebianPackage, ...] = ()
     python: tuple[PythonPackage, ...] = ()
     conda: tuple[CondaPackage, ...] = ()
+    rpm: tuple[RpmPackage, ...] = ()
     running_kernel: str = ""
     """The output of `uname -rv`. Empty if unknown."""
+    error: str = ""
+    """Why the operating system's packages are unknown. Empty if `debian` and `rpm` are complete."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +112,18 @@ class Blob:
 
     reference: observation_pb2.BlobRef
     chunks: dict[str, bytes]
+
+
+def read_debian_packages(root: Path) -> list[DebianPackage]:
+    """Returns the packages of the system at `root`, if it has a dpkg database. Raises `PackageDatabaseError`."""
+    try:
+        # Read line by line, because the file is several megabytes and the process rarely returns peak memory to the OS.
+        with (root / "var/lib/dpkg/status").open(encoding="utf-8", errors="replace") as lines:
+            return parse_dpkg_status(lines)
+    except FileNotFoundError:
+        return []
+    except OSError as error:
+        raise PackageDatabaseError("the dpkg database in /var/lib/dpkg", error) from error
 
 
 def parse_dpkg_status(lines: Iterable[str]) -> list[DebianPackage]:
@@ -157,7 +198,13 @@ def build_packages_blob(packages: Packages) -> Blob | None:
     python: list[Json] = [
         {"name": package.name, "version": package.version} for package in packages.python
     ]
-    document: Json = {"debian": list(map(_debian_entry, packages.debian)), "python": python}
+    document: dict[str, Json] = {
+        "debian": list(map(_debian_entry, packages.debian)),
+        "python": python,
+        "rpm": list(map(_rpm_entry, packages.rpm)),
+    }
+    if packages.error:
+        document["error"] = packages.error
     content = rfc8785.dumps(document)
     if len(content) > MAX_BLOB_BYTES:
         return None
@@ -188,6 +235,14 @@ def _debian_entry(package: DebianPackage) -> dict[str, Json]:
     if package.source:
         entry["source"] = package.source
     return entry
+
+
+def _rpm_entry(package: RpmPackage) -> dict[str, Json]:
+    return {
+        "name": package.name,
+        "version": package.full_version,
+        "architecture": package.architecture,
+    }
 
 
 def _parse_stanzas(lines: Iterable[str]) -> Iterator[dict[str, str]]:

@@ -15,6 +15,7 @@ from souverix.node.host.packages import (
     DebianPackage,
     Packages,
     PythonPackage,
+    RpmPackage,
     split_into_chunks,
 )
 from souverix.trust.documents import Json
@@ -37,7 +38,7 @@ RUNNING_KERNEL_PROPERTY = "souverix:running-kernel"
 """Property for the output of `uname -rv`, which identifies the running kernel among the installed kernels."""
 
 COVERS_PROPERTY = "souverix:covers"
-"""Property for the package URL type that the document covers completely, or empty if there is none.
+"""Property for each package URL type that the document covers completely, or empty if there is none.
 
 The document lists every installed package of that type, with its source. Coverage of Python and conda packages is never
 complete, because only the agent's interpreter is scanned.
@@ -49,11 +50,14 @@ def build_sbom_blob(packages: Packages, os: observation_pb2.OperatingSystem) -> 
     components: dict[str, Json] = {}
     for component in (
         *(_debian_component(package, os) for package in packages.debian),
+        *(_rpm_component(package, os) for package in packages.rpm),
         *map(_python_component, packages.python),
         *map(_conda_component, packages.conda),
     ):
         components.setdefault(str(component["bom-ref"]), component)
-    properties: list[Json] = [{"name": COVERS_PROPERTY, "value": "deb" if packages.debian else ""}]
+    properties: list[Json] = [
+        {"name": COVERS_PROPERTY, "value": type_} for type_ in _list_covered_types(packages) or [""]
+    ]
     if packages.running_kernel:
         properties.append({"name": RUNNING_KERNEL_PROPERTY, "value": packages.running_kernel})
     document: Json = {
@@ -72,6 +76,14 @@ def build_sbom_blob(packages: Packages, os: observation_pb2.OperatingSystem) -> 
         if len(content) <= MAX_SBOM_BYTES
         else None
     )
+
+
+def _list_covered_types(packages: Packages) -> list[str]:
+    if packages.error:
+        # A controller takes one complete list to rule out the packages of all other distributions.
+        return []
+    by_type = {"deb": packages.debian, "rpm": packages.rpm}
+    return [type_ for type_, installed in by_type.items() if installed]
 
 
 def _host_component(os: observation_pb2.OperatingSystem) -> Json:
@@ -94,6 +106,18 @@ def _debian_component(
     return component
 
 
+def _rpm_component(package: RpmPackage, os: observation_pb2.OperatingSystem) -> dict[str, Json]:
+    # PackageURL omits empty qualifiers.
+    qualifiers = {
+        "arch": package.architecture,
+        "epoch": str(package.epoch or ""),
+        "upstream": package.source_rpm,
+    }
+    vendor = "redhat" if os.id in ("rhel", "rhcos") else os.id
+    purl = PackageURL("rpm", vendor or None, package.name, package.version, qualifiers)
+    return {**_library_component(package, purl), "version": package.full_version}
+
+
 def _python_component(distribution: PythonPackage) -> dict[str, Json]:
     purl = PackageURL("pypi", None, distribution.name, distribution.version)
     return _library_component(distribution, purl)
@@ -107,7 +131,7 @@ def _conda_component(package: CondaPackage) -> dict[str, Json]:
 
 
 def _library_component(
-    package: DebianPackage | PythonPackage | CondaPackage, purl: PackageURL
+    package: DebianPackage | RpmPackage | PythonPackage | CondaPackage, purl: PackageURL
 ) -> dict[str, Json]:
     url, name, version = purl.to_string(), package.name, package.version
     return {"type": "library", "bom-ref": url, "name": name, "version": version, "purl": url}

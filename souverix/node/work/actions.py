@@ -87,7 +87,9 @@ async def _refresh_inventory(
         "memory_bytes": inventory.memory_bytes,
         "storage_bytes": sum(filesystem.capacity_bytes for filesystem in inventory.filesystems),
         "gpus": len(inventory.gpus),
-        "packages": observation.package_count,
+        "packages": f"unknown: {inventory.packages_error}"
+        if inventory.packages_error
+        else observation.package_count,
         "observe_time": inventory.observe_time.ToJsonString(),
     }
 

@@ -114,6 +114,7 @@ def test_package_list_is_canonical_and_content_addressed() -> None:
     assert json.loads(value.chunks[value.reference.digest]) == {
         "debian": [{"architecture": "all", "name": "a", "version": "1"}],
         "python": [{"name": "b", "version": "2"}],
+        "rpm": [],
     }
     assert value == build_packages_blob(packages)
 

@@ -19,9 +19,10 @@ from typing import Final, NamedTuple
 from controller.features.advisories.osv.ecosystems import ECOSYSTEMS, PackageKey, package_key
 from controller.features.advisories.osv.ranges import PARSED_CACHE_SIZE
 from controller.features.supply.sboms.component import SbomComponent
-from controller.features.supply.sboms.kernels import is_kernel_image
+from controller.features.supply.sboms.kernels import is_kernel_image, is_unpackaged_rpm_kernel
 
 _KERNEL_SOURCE: Final = "linux"
+_RPM_KERNEL: Final = "kernel"
 
 #: The words that each distribution uses in package revisions. Any other word, such as "rpt" or "ppa", names a vendor.
 _DEBIAN_WORDS: Final = frozenset(
@@ -96,6 +97,9 @@ def identify_build(component: SbomComponent) -> Build | None:
 def find_uncovered_build(component: SbomComponent) -> UncoveredBuild | None:
     """Returns why a component is not one of its distribution's builds, or None if nothing suggests that."""
     build = identify_build(component)
+    if build is not None and is_unpackaged_rpm_kernel(component):
+        key = build.key._replace(name=_RPM_KERNEL)
+        return UncoveredBuild(key, UncoveredReason.UNPACKAGED_KERNEL, component.version)
     if build is None or build.key.ecosystem not in _REVISION_WORDS or not component.source:
         return None
     key, version, _ = build

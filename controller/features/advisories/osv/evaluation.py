@@ -96,7 +96,11 @@ def evaluate(advisory: Advisory, component: SbomComponent) -> MatchVerdict:
             build = build._replace(release=component.distro_release)
     verdict = _evaluate_build(advisory, build)
     if verdict.fixed_version and component.pending_version:
-        pending = component._replace(source_version=component.pending_version, pending_version="")
+        pending = component._replace(
+            version=component.pending_version,
+            source_version=component.pending_version,
+            pending_version="",
+        )
         if evaluate(advisory, pending) == NOT_AFFECTED and not find_uncovered_build(pending):
             return verdict._replace(is_fix_installed=True)
     return verdict

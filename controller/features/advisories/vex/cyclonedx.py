@@ -20,7 +20,11 @@ from controller.features.advisories.vex.statements import (
     is_suppressing,
     normalize_ids,
 )
-from controller.features.supply.sboms.distributions import distribution_name, parse_distro_release
+from controller.features.supply.sboms.distributions import (
+    distribution_name,
+    is_coreos,
+    parse_distro_release,
+)
 from controller.features.supply.sboms.purls import Package, Purl
 
 _SUPPRESSES_BY_STATE: Final = {
@@ -97,7 +101,8 @@ def _parse_identity(component: Json) -> ProductIdentity:
     )
     if component.get("type") == "operating-system" and not purl:
         distribution = distribution_name(name.lower())
-        if release := parse_distro_release(version, distribution):
+        # RHCOS shares RHEL's packages, but a statement about RHCOS must not apply to every RHEL host.
+        if not is_coreos(name) and (release := parse_distro_release(version, distribution)):
             return ProductIdentity(system=(distribution, release))
     hashes = (
         hash_ for hash_ in get_list(component, "hashes", dict) if hash_.get("alg") == "SHA-256"

@@ -22,6 +22,7 @@ _ALIASES: Final = {
     "opensuse-tumbleweed": "opensuse",
     "opensuse.tumbleweed": "opensuse",
     "red-hat": "redhat",
+    "rhcos": "redhat",
     "rhel": "redhat",
     "rocky-linux": "rocky",
     "rockylinux": "rocky",
@@ -47,6 +48,12 @@ _WITHOUT_MINOR: Final = frozenset({"amazon", "debian", "raspbian"})
 _NAME: Final = re.compile(r"([a-z][a-z ._-]*?)[ :-]v?\d.*")
 _RELEASE_NUMBER_PATTERN: Final = re.compile(r"(\d{1,8})(\.\d{1,8})?")
 _WORD_PATTERN: Final = re.compile(r"[a-z]+")
+
+#: Matches "418.94", which is OpenShift 4.18 on RHEL 9.4.
+_RHCOS_IMAGE_VERSION: Final = re.compile(r"4\d{1,2}\.([89])(\d{1,2})")
+_OPENSHIFT_VERSION: Final = re.compile(r"4\.(\d+)")
+#: The OpenShift 4 minor versions of each RHEL release, as long as RHCOS was numbered after OpenShift.
+_OPENSHIFT_MINORS: Final = {"8": range(1, 13), "9": range(13, 19)}
 
 
 def distribution_name(name: str) -> str:
@@ -79,6 +86,28 @@ def parse_distro_release(text: str, distribution: str) -> str:
     if numbers := _RELEASE_NUMBER_PATTERN.search(text):
         return numbers[1] if distribution in _WITHOUT_MINOR else numbers[0]
     return next((code_names[word] for word in words if word in code_names), "")
+
+
+def parse_package_release(system_name: str, version: str, distribution: str) -> str:
+    """Returns the release whose packages a system uses, or an empty string if it is unknown.
+
+    This is the system's own release, except that RHCOS uses RHEL's packages. Its versions "418.94.202506251005-0",
+    "4.18" and "9.6.20250530-0" mean RHEL 9.4, 9 and 9.6.
+    """
+    release = parse_distro_release(version, distribution)
+    if distribution != "redhat" or not is_coreos(system_name):
+        return release
+    if image := _RHCOS_IMAGE_VERSION.fullmatch(release):
+        return f"{image[1]}.{image[2]}"
+    if openshift := _OPENSHIFT_VERSION.fullmatch(release):
+        minor = int(openshift[1])
+        return next((rhel for rhel, minors in _OPENSHIFT_MINORS.items() if minor in minors), "")
+    return release
+
+
+def is_coreos(system_name: str) -> bool:
+    """Returns whether an OS name, such as "rhcos-4.18" or "Red Hat Enterprise Linux CoreOS", refers to CoreOS."""
+    return not {"rhcos", "coreos"}.isdisjoint(_WORD_PATTERN.findall(system_name.lower()))
 
 
 def matches_release(release: str, expected_release: str) -> bool | None:

@@ -5,11 +5,15 @@ installed after an upgrade. Such packages are marked inactive: package searches 
 
 For example, a host has linux-libc-dev and the kernels 6.1.69-1 and 6.1.76-1, and still runs 6.1.69-1. Only that kernel
 is active, and its pending version is 6.1.76-1. A release's SBOM names no running kernel, so all its kernels are active.
+
+RPM advisories name binary packages instead, so every package of the running kernel is active: kernel, kernel-core,
+kernel-modules and so on.
 """
 
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Final
 
@@ -35,12 +39,21 @@ _VENDOR_IMAGE: Final = re.compile(
 _MAIN_SOURCE: Final = re.compile(r"linux(-\d+\.\d+)?")
 _SIGNED_SOURCE: Final = re.compile(r"linux-signed(.*?)(?:-amd64|-arm64|-i386)?")
 
+_RPM_KERNEL_CODE: Final = re.compile(
+    r"kernel(?P<flavour>(-(rt|16k|64k|debug|zfcpdump|uek|ml|lt))*)(-(core|kvm|modules|uki)(-.+)?)?"
+)
+#: Matches "5.14.0-427.20.1.el9_4.x86_64+rt": the package version, the architecture and an optional flavour.
+_RPM_RELEASE: Final = re.compile(r"(?P<version>.+)\.\w+(\+(?P<flavour>[\w+-]+))?")
+
+#: The name prefix for a running kernel that no package provides, by package type.
+_PLACEHOLDER_PREFIXES: Final = {"deb": "linux-image-", "rpm": "kernel-"}
+
 #: Headers, tools and documentation of any kernel flavour, such as linux-aws-headers-5.15.0-1051, by package type.
 _BY_PRODUCTS: Final = {
     "deb": re.compile(
         r"linux-(.+-)?(headers|tools|buildinfo|source|lib-rust|libc-dev|dbgsym)(-.+)?"
     ),
-    "rpm": re.compile(r"kernel-(.+-)?(headers|devel|doc|tools)(-.+)?"),
+    "rpm": re.compile(r"kernel-(.+-)?(headers|devel|doc|tools|abi|debuginfo)(-.+)?"),
 }
 
 
@@ -50,6 +63,12 @@ def is_kernel_image(component: SbomComponent) -> bool:
     return _has_kernel_code(component) and bool(
         _VERSIONED_IMAGE.fullmatch(name) or _VENDOR_IMAGE.fullmatch(name)
     )
+
+
+def is_unpackaged_rpm_kernel(component: SbomComponent) -> bool:
+    """Returns whether a component is the placeholder for a running kernel that no RPM package provides."""
+    type_, _, name = component.package
+    return type_ == "rpm" and name == _PLACEHOLDER_PREFIXES["rpm"] + component.version
 
 
 def resolve_kernels(components: Iterable[SbomComponent], uname: str) -> tuple[SbomComponent, ...]:
@@ -67,16 +86,22 @@ def resolve_kernels(components: Iterable[SbomComponent], uname: str) -> tuple[Sb
         else component
         for component in installed
     }
-    if running and (
-        kernel := _find_running(installed, running["release"].lower(), running["version"])
-    ):
-        resolved.discard(kernel._replace(is_inactive=True))
-        resolved.add(kernel._replace(pending_version=_find_pending_version(kernel, installed)))
+    if running:
+        release = running["release"].lower()
+        kernels = (
+            _find_running_debian(installed, release, running["version"])
+            or _find_running_rpms(installed, release)
+            or _build_placeholders(installed, release)
+        )
+        resolved -= {kernel._replace(is_inactive=True, pending_version="") for kernel in kernels}
+        resolved.update(kernels)
     return tuple(sorted(resolved))
 
 
 def _has_kernel_code(component: SbomComponent) -> bool:
     type_, _, name = component.package
+    if type_ == "rpm":
+        return bool(_RPM_KERNEL_CODE.fullmatch(name))
     return type_ == "deb" and bool(_KERNEL_CODE.fullmatch(name) or _VENDOR_IMAGE.fullmatch(name))
 
 
@@ -85,6 +110,8 @@ def _is_by_product(component: SbomComponent) -> bool:
     type_, _, name = component.package
     if type_ == "deb" and name != component.source and _MAIN_SOURCE.fullmatch(component.source):
         return not _has_kernel_code(component)
+    if type_ == "rpm" and component.source == "kernel" and not name.startswith("kernel"):
+        return True  # For example, bpftool and perf.
     return type_ in _BY_PRODUCTS and bool(_BY_PRODUCTS[type_].fullmatch(name))
 
 
@@ -96,38 +123,69 @@ def _with_unsigned_source(component: SbomComponent) -> SbomComponent:
     return component._replace(source=f"linux{signed[1]}", source_version=component.version)
 
 
-def _find_running(
+def _find_running_debian(
     installed: Sequence[SbomComponent], release: str, version: str | None
-) -> SbomComponent | None:
-    """Returns a component for the running kernel, or None if the SBOM has no Debian packages.
-
-    If no package provides the kernel, as in a container, the result is a placeholder without a source version.
-    """
-    name = f"linux-image-{release}"
-    packages = [component for component in installed if component.package.type == "deb"]
-    for image in packages:
-        if image.package.name.replace("-unsigned", "") == name:
+) -> list[SbomComponent]:
+    """Returns the running kernel's Debian image with its pending version, or an empty list."""
+    for image in installed:
+        type_, _, name = image.package
+        if type_ == "deb" and name.replace("-unsigned", "") == f"linux-image-{release}":
             # Debian can upgrade a kernel package in place, so the installed version may not be the running version.
-            return image._replace(version=version, source_version=version) if version else image
-    if not packages:
-        return None
-    return packages[0]._replace(
-        package=packages[0].package._replace(name=name),
-        version=release,
-        source=name,
-        source_version="",
-    )
+            kernel = image._replace(version=version, source_version=version) if version else image
+            versions = [
+                other.source_version
+                for other in installed
+                if other.source == kernel.source and is_kernel_image(other)
+            ]
+            pending_version = _find_newer_version("deb", kernel.source_version, versions)
+            return [kernel._replace(pending_version=pending_version)]
+    return []
 
 
-def _find_pending_version(kernel: SbomComponent, installed: Sequence[SbomComponent]) -> str:
-    """Returns the newest installed version of the running kernel's source, or "" if that version is running."""
-    versions = [
-        image.source_version
-        for image in installed
-        if image.source == kernel.source and is_kernel_image(image)
-    ]
+def _find_running_rpms(installed: Sequence[SbomComponent], release: str) -> list[SbomComponent]:
+    """Returns the running kernel's RPM packages with their pending version, or an empty list."""
+    if (running := _RPM_RELEASE.fullmatch(release)) is None:
+        return []
+    by_flavour = defaultdict[str, list[SbomComponent]](list)
+    for component in installed:
+        type_, _, name = component.package
+        if type_ == "rpm" and (code := _RPM_KERNEL_CODE.fullmatch(name)):
+            by_flavour[code["flavour"].removeprefix("-")].append(component)
+    # Without a suffix, the standard kernel comes first. A flavour that has its own versions needs no suffix either, as
+    # in 5.14.0-284.11.1.rt14.296.el9_2.x86_64.
+    suffix = running["flavour"]
+    for flavour in [re.sub("[+_]", "-", suffix)] if suffix else sorted(by_flavour):
+        packages = by_flavour[flavour]
+        if kernels := [
+            package
+            for package in packages
+            if package.version.rpartition(":")[2].lower() == running["version"]
+        ]:
+            versions = [package.version for package in packages]
+            pending_version = _find_newer_version("rpm", kernels[0].version, versions)
+            return [kernel._replace(pending_version=pending_version) for kernel in kernels]
+    return []
+
+
+def _build_placeholders(installed: Sequence[SbomComponent], release: str) -> list[SbomComponent]:
+    """Describes a running kernel that no package provides, as in a container.
+
+    The result has one component without a source version for each package manager in the SBOM.
+    """
+    placeholders = []
+    for type_, prefix in _PLACEHOLDER_PREFIXES.items():
+        if sibling := next((entry for entry in installed if entry.package.type == type_), None):
+            package = sibling.package._replace(name=prefix + release)
+            placeholders.append(
+                SbomComponent(package, release, package.name, distro_release=sibling.distro_release)
+            )
+    return placeholders
+
+
+def _find_newer_version(type_: str, running_version: str, versions: Iterable[str]) -> str:
+    """Returns the newest of `versions`, or an empty string if none is newer than the running version."""
     try:
-        newest = max([kernel.source_version, *versions], key=SCHEMES["deb"].key)
+        newest = max([running_version, *versions], key=SCHEMES[type_].key)
     except ValueError:
         return ""
-    return "" if newest == kernel.source_version else newest
+    return "" if newest == running_version else newest

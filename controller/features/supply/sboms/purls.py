@@ -16,7 +16,7 @@ from packageurl import PackageURL
 from controller.features.supply.sboms.distributions import (
     distribution_name,
     parse_distribution,
-    parse_distro_release,
+    parse_package_release,
 )
 from controller.features.supply.sboms.version_ranges import (
     InvalidRange,
@@ -94,7 +94,11 @@ class Purl(NamedTuple):
             "",
             distribution,
         )
-        return parse_distro_release(self.distro, distribution) if is_same_distribution else ""
+        return (
+            parse_package_release(self.distro, self.distro, distribution)
+            if is_same_distribution
+            else ""
+        )
 
 
 @functools.lru_cache(PURL_CACHE_SIZE)

@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple
 from controller.features.supply.sboms import spdx
 from controller.features.supply.sboms.component import SbomComponent
 from controller.features.supply.sboms.dependencies import find_dependents
-from controller.features.supply.sboms.distributions import matches_os_name, parse_distro_release
+from controller.features.supply.sboms.distributions import matches_os_name, parse_package_release
 from controller.features.supply.sboms.kernels import RUNNING_KERNEL, resolve_kernels
 from controller.features.supply.sboms.purls import (
     DISTRIBUTION_TYPES,
@@ -206,7 +206,7 @@ def _distro_release(purl: Purl, system_name: str, system_version: str) -> str:
     """Returns the distribution release from the package URL (syft), or else from the OS component (agents)."""
     distribution = purl.package.namespace
     if not purl.distro and distribution and matches_os_name(distribution, system_name):
-        return parse_distro_release(system_version, distribution)
+        return parse_package_release(system_name, system_version, distribution)
     return purl.distro_release
 
 
