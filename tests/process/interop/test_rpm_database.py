@@ -1,6 +1,6 @@
 """Compares the agent's inventory with `rpm -qa`, on databases that the rpm in PATH writes.
 
-`.ci/run` uses Debian 12's rpm 4.18.0, and `.ci/release` uses conda-forge's rpm 6, which builds package format 6.
+`.ci/run` uses Debian 12's rpm 4.18.0, and `.ci/release newer-rpm` uses conda-forge's rpm 4.20.1.
 """
 
 from __future__ import annotations
