@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from federation.errors import InvalidWrite
 from souverix.formatting import parse_duration_ms
-from souverix.versions import Version, prerelease_key, read_version
+from souverix.version_order import read_version
 
 #: Maximum filter length, far more than a hand-written filter needs.
 MAX_FILTER_BYTES: Final = 4096
@@ -292,7 +292,7 @@ def _wildcard_predicate(segments: list[str]) -> ValuePredicate:
 
 
 def build_version_predicate(text: str, comparator: str) -> ValuePredicate | None:
-    """Builds a predicate that compares versions by SemVer precedence.
+    """Builds a predicate that compares versions by precedence.
 
     Returns None if `comparator` is an ordering operator and `text` is not a valid version.
     """
@@ -317,19 +317,10 @@ def build_version_predicate(text: str, comparator: str) -> ValuePredicate | None
 
     def matches_version(actual_value: str) -> bool:
         actual_version = read_version(actual_value)
-        if actual_version is None or not _are_comparable(actual_version, operand):
+        if actual_version is None or not actual_version.is_comparable_to(operand):
             return False
-        if compare is not None:
-            return bool(compare(_precedence(actual_version), _precedence(operand)))
-        same_build = not operand.build or operand.build == actual_version.build
-        return same_build and _precedence(actual_version) == _precedence(operand)
+        if compare is None:
+            return actual_version.satisfies(operand)
+        return bool(compare(actual_version.precedence, operand.precedence))
 
     return matches_version
-
-
-def _are_comparable(left: Version, right: Version) -> bool:
-    return not left.component or not right.component or left.component == right.component
-
-
-def _precedence(version: Version) -> Any:
-    return version.release, prerelease_key(version.prerelease)

@@ -19,7 +19,7 @@ from controller.readmodel.columns import INTERNED_COLUMNS
 from controller.readmodel.fields import FIELD_NAMES, resolve_field
 from controller.readmodel.snapshot import Snapshot
 from federation.errors import InvalidWrite
-from souverix.versions import prerelease_key, read_version
+from souverix.version_order import version_sort_key
 
 #: Maximum number of sort fields. Further fields would rarely affect the order.
 MAX_FIELDS: Final = 4
@@ -181,13 +181,7 @@ def _ranks(snapshot: Snapshot, field: Field) -> tuple[npt.NDArray[np.int64], lis
 
 def _get_value_key(field: Field, value: str) -> Any:
     """Returns the sort key for a string. Versions sort by precedence, after strings that are not valid versions."""
-    if field.type is not FieldType.VERSION:
-        return value
-    version = read_version(value)
-    if version is None:
-        return (0, (), (), value)
-    is_release, parts = prerelease_key(version.prerelease)
-    return (1, version.release, (is_release, tuple(parts)), value)
+    return version_sort_key(value) if field.type is FieldType.VERSION else value
 
 
 def _after_cursor(

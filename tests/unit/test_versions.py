@@ -5,12 +5,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from souverix.v1 import drift_pb2
+from souverix.version_order import read_version
 from souverix.versions import (
     explain_irreversible,
     get_version_difference,
     is_downgrade,
     is_order_ambiguous,
-    read_version,
 )
 
 LOW = drift_pb2.DRIFT_SEVERITY_LOW
@@ -43,6 +43,8 @@ versions = st.builds(
         ("1.4.7", "souverix-rempart-1.4.7"),
         ("souverix-rempart-1.4.7", "1.4.7"),
         ("1.4.7", "1.4.7+build.5"),
+        ("1.4.7", "1.4.7+build-5"),
+        ("1.4.7", "1.4.7+2025-05-30"),
         ("1.04.7", "1.4.7"),
         ("nightly", "nightly"),
     ],
@@ -63,6 +65,11 @@ def test_equivalent_version_spellings_are_not_drift(desired: str, actual: str) -
         ("1.4.7", "1.4.7-rc.1", LOW, "prerelease"),
         ("1.4.7-rc.1", "1.4.7", LOW, "ahead_of_desired"),
         ("1.4.7-rc.10", "1.4.7-rc.9", LOW, "prerelease"),
+        ("1.22.1-9+deb12u2", "1.22.1-9", MEDIUM, "missing_security_patch"),
+        ("1.22.1-9", "1.22.1-9+deb12u2", LOW, "ahead_of_desired"),
+        ("1:2.0", "2.0", HIGH, "missing_major_release"),
+        ("418.94.202506251005-0", "417.94.202411201839-0", MEDIUM, "missing_minor_release"),
+        ("9.6.20250530-0", "418.94.202506251005-0", HIGH, "missing_major_release"),
         ("1.4.7+a", "1.4.7+b", LOW, "other_build"),
         ("rempart-1.4.7", "coeur-1.4.7", HIGH, "other_component"),
         ("nightly", "1.4.7", MEDIUM, "other_version"),
@@ -140,6 +147,13 @@ def test_only_a_downgrade_across_a_marked_version_is_irreversible(
         ("1.22.1-9", "1.22.1-9+deb12u2"),
         ("1.18.0-6ubuntu9", "1.18.0-6ubuntu14"),
         ("3.1.0.9", "3.1.0.10"),
+        ("3.1.0", "3.1.0.1"),
+        ("1.2.3.4-rc1", "1.2.3.4"),
+        ("1.2+dfsg-1+deb12u1", "1.2+dfsg-2"),
+        ("6.4+20220108-1+deb12u1", "6.4+20220108-2"),
+        ("5.2.15-2+b8", "5.2.15-2+b13"),
+        ("2025b-0+deb12u1", "2025b-1"),
+        ("3.0.7-27.el9", "3.0.7-28.el9_4"),
     ],
 )
 def test_only_a_change_to_an_earlier_version_is_a_downgrade(earlier: str, later: str) -> None:
@@ -155,7 +169,7 @@ def test_only_a_change_to_an_earlier_version_is_a_downgrade(earlier: str, later:
         ("4c1f09a", "9e6a853"),
         ("1:2.0", "nightly"),
         ("1:2.0", ""),
-        ("1.2.3.4-rc1", "1.2.3.4"),
+        ("1.0a1", "1.0"),
         ("9f3abc1", "1.2.3.4"),
     ],
 )

@@ -14,7 +14,7 @@ from controller.readmodel.column_checkpoint import load_checkpoint
 from controller.readmodel.store.column_parts import read_column_parts
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, drift_pb2, lifecycle_pb2, node_pb2
-from souverix.versions import read_version
+from souverix.version_order import read_version
 from tools.benchmarks.fleet import NodeFacts, region_of
 from tools.benchmarks.queries import PAGE_SIZE
 
@@ -161,7 +161,7 @@ def _rows(store: Path, tags: list[tuple[str, str]]) -> Iterator[tuple[Any, ...]]
             node, domain = saved.columns.ids.get_id(row), summary.domain
             tags += ((tag, node) for tag in summary.tags)
             version = read_version(get_component_version(summary.release[0]))
-            release = version.release if version is not None else (0, 0, 0)
+            release = version.precedence.numbers[:3] if version is not None else (0, 0, 0)
             yield (
                 node,
                 region_of(domain),

@@ -7,6 +7,7 @@ import asyncio
 from souverix.client import AsyncClient
 from souverix.client.software import declared_versions
 from souverix.v1 import artifact_pb2, controller_pb2, policy_pb2
+from souverix.version_order import version_sort_key
 
 #: Maximum number of artifacts, and of policies, that are read from each visible subtree.
 MAX_RESOURCES = 500
@@ -32,7 +33,9 @@ async def list_known_versions(client: AsyncClient) -> dict[str, list[str]]:
         for policy in policies.policies:
             versions.update(declared_versions(policy.spec).items())
     by_component: dict[str, list[str]] = {}
-    for component, version in sorted(versions):
+    for component, version in sorted(
+        versions, key=lambda pair: (pair[0], version_sort_key(pair[1]))
+    ):
         if version:
             by_component.setdefault(component, []).append(version)
     return by_component

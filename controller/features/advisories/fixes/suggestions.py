@@ -22,6 +22,7 @@ from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.supply.platforms import format_platform, read_node_platform, select_content
 from federation.state.state import FederationState
 from souverix.v1 import artifact_pb2, release_pb2
+from souverix.version_order import version_sort_key
 from souverix.versions import is_downgrade
 
 #: Maximum number of affected nodes examined to choose a command. Other nodes are sampled once these are fixed.
@@ -136,13 +137,13 @@ class FixFinder:
             for entry in index.all_artifacts(owner)
             if entry.exists and entry.claim.component == component
         }
-        newer_versions = sorted(
+        newer_versions = (
             candidate
             for candidate in versions
             if all(is_downgrade(candidate, running_version) for running_version in running_versions)
         )
         releases = []
-        for version in sorted(newer_versions, key=functools.cmp_to_key(_compare_versions)):
+        for version in sorted(newer_versions, key=version_sort_key):
             if (artifact := self._supply_policy.artifact(domain, version, component)) is not None:
                 coverage, spec, _ = artifact
                 release = ReviewedRelease.from_spec(domain, coverage.artifact, spec)
@@ -181,7 +182,3 @@ class FixFinder:
             self._findings_cache[release if findings.depends_on_domain else shared_key] = findings
             self.has_missing_sboms |= findings.has_pending_sbom
         return findings
-
-
-def _compare_versions(first: str, second: str) -> int:
-    return is_downgrade(first, second) - is_downgrade(second, first)

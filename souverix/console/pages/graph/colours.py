@@ -8,6 +8,7 @@ from typing import NamedTuple
 from souverix.console.display import MODES
 from souverix.console.pages.graph.tree import Branch
 from souverix.v1 import drift_pb2, node_pb2
+from souverix.version_order import version_sort_key
 
 
 class Shade(NamedTuple):
@@ -111,8 +112,9 @@ def _colour_by_enum(list_field: str, enum_field: str, shades: Mapping[int, Shade
 
 
 def _colour_by_version(root: Branch) -> Colouring:
-    # Sort by name, so that two versions do not swap colours halfway through a rollout.
-    versions = sorted(entry.value for entry in root.nodes.versions.values[: len(_VERSION_SYMBOLS)])
+    most_common = root.nodes.versions.values[: len(_VERSION_SYMBOLS)]
+    # Sort by version, so that two versions do not swap colours halfway through a rollout.
+    versions = sorted((entry.value for entry in most_common), key=version_sort_key)
     shades = {
         version: Shade(version, symbol, f"shade-{symbol.lower()}")
         for version, symbol in zip(versions, _VERSION_SYMBOLS, strict=False)

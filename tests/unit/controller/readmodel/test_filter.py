@@ -31,7 +31,7 @@ from federation.errors import InvalidWrite
 from souverix.cli.selectors import parse_selector
 from souverix.formatting import enum_name
 from souverix.v1 import node_pb2
-from souverix.versions import prerelease_key, read_version
+from souverix.version_order import read_version
 from tests.examples import examples
 from tests.unit.controller.readmodel.fleets import RandomFleet, twins
 
@@ -198,8 +198,7 @@ def compares_version(sign: str, held: str, text: str) -> bool:
         return sign in "=:" and held == text
     if one.component and other.component and one.component != other.component:
         return False
-    keys = [(each.release, prerelease_key(each.prerelease)) for each in (one, other)]
-    return ordered(sign, keys[0], keys[1])
+    return ordered(sign, one.precedence, other.precedence)
 
 
 def like(pattern: str, text: str) -> bool:
