@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.process.ctl import Ctl
+from tests.stir import Credentials
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan
 from tools.lab.waiting import wait_until
@@ -33,6 +34,8 @@ def test_the_readme_can_be_followed(federation: LocalFederation, tmp_path: Path)
     directory = tmp_path / "interconnect"
     make_files = re.sub(r"^DIRECTORY=.*", f"DIRECTORY={directory}", make_files)
     subprocess.run(["sh", "-euc", make_files], cwd=ROOT, check=True, capture_output=True)
+    with directory.joinpath("node.toml").open("a") as settings:
+        settings.write("inspect_interval_s = 1\n")
     federation.start_agent(ZONE, NODE, "--config", str(directory / "node.toml"))
     ctl = Ctl.at(federation, ZONE)
 
@@ -46,13 +49,25 @@ def test_the_readme_can_be_followed(federation: LocalFederation, tmp_path: Path)
         drift = ctl("get", "drift", NODE, "-o", "json").json["node"]["drift"]
         return {each["value"] for each in drift.get("policyDrift", {}).get("values", ())}
 
+    def read_compliance() -> str:
+        drift = ctl("get", "drift", NODE, "-o", "json").json["node"]["drift"]
+        return str(drift["compliance"]["state"]).removeprefix("COMPLIANCE_STATE_")
+
     wait_until(
         lambda: "peering_rules" in ctl.run("describe", "node", NODE, "-o", "wide").out, "the values"
     )
     follow(set_limits)
-    certificate, down = "interconnect.stir_certificate_end", "interconnect.peering_rules_down"
+    certificate, down = "interconnect.stir_certificate", "interconnect.peering_rules_down"
     assert outside() == {certificate, down}
-    told = f"policy {ZONE}/interconnect requires at least 30d in the future"
-    wait_until(lambda: told in ctl("get", "attention").out, "the attention item")
+    reason = "stir.key does not match the certificate"
+    assert reason in ctl("get", "drift", NODE).out
+    wait_until(lambda: reason in ctl("get", "attention").out, "the attention item")
     follow(waive)
-    assert outside() == {down}
+    assert (outside(), read_compliance()) == ({certificate}, "VIOLATING")
+
+    directory.joinpath("correct.key").replace(directory / "stir.key")
+    wait_until(lambda: read_compliance() == "COMPLIANT", "a new seven-day certificate to comply")
+
+    Credentials(days=(-6, 1)).install(directory)
+    wait_until(lambda: outside() == {"interconnect.stir_renewal_deadline"}, "an overdue renewal")
+    assert read_compliance() == "VIOLATING"

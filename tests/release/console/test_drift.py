@@ -27,15 +27,15 @@ def test_drifted_objects_are_counted_at_every_level(
     fleet.add_node("n2", fleet.root)
     zone.ctl("set node n1 --tag interconnect")
     fleet.root.ctl("set node n2 --tag interconnect")
-    fleet.root.ctl(f"create policy global/five-limits -f {INTERCONNECT_POLICY} --yes")
+    fleet.root.ctl(f"create policy global/seven-limits -f {INTERCONNECT_POLICY} --yes")
     fleet.advance(seconds=15)
 
     console.goto("/")
     cells = console.locator(".heat-map .objects")
-    expect(cells).to_have_text(["10", "5"])
+    expect(cells).to_have_text(["14", "7"])
     cells.last.get_by_role("link").click()
     console.get_by_role("link", name="n1", exact=True).click()
-    expect(console.locator("#desired-state")).to_contain_text("Out of spec 5 objects")
+    expect(console.locator("#desired-state")).to_contain_text("Out of spec 7 objects")
 
 
 def test_drift_is_counted_by_component_type(fleet: Fleet, zone: Controller, console: Page) -> None:

@@ -1,4 +1,4 @@
-"""The `interconnect` example's updater measures real files and a real certificate."""
+"""The `interconnect` example's updater measures real files."""
 
 from __future__ import annotations
 
@@ -6,10 +6,8 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
-from cryptography.hazmat.primitives.serialization import Encoding
 
-from souverix.trust.ca import new_root
-from souverix.trust.keys import new_tls_key
+from tests.stir import Credentials
 from tests.unit.node.updaters.calling import Target, Updater, write_config
 
 PROGRAM = Path(__file__).parents[4] / "deploy/examples/interconnect/interconnect"
@@ -24,15 +22,13 @@ def test_everything_is_measured(updater: Updater, tmp_path: Path) -> None:
     rules = {"topology_hiding": ["Via", "Record-Route"]}
     updater.do("apply", target=Target(config=write_config(tmp_path / "new.json", **rules)))
     write_config(tmp_path / "running.json", port=5060, **rules)
-    root = new_root(new_tls_key(), "carrier.test", "interconnect", datetime.now(UTC))
-    tmp_path.joinpath("stir.pem").write_bytes(root.certificate.public_bytes(Encoding.PEM))
+    Credentials().install(tmp_path)
     tmp_path.joinpath("emergency-routes").touch()
     tmp_path.joinpath("peering-rules").write_text("carrier-1 up\ncarrier-2 down\n")
 
     found = updater.inspect()
     assert found["config_file"] == str(tmp_path / "config.json")
-    end = datetime.fromisoformat(found["value.stir_certificate_end"])
-    assert end == root.certificate.not_valid_after_utc
+    assert found["value.stir_certificate"] == "usable"
     written = datetime.fromisoformat(found["value.emergency_routes_time"])
     assert datetime.now(UTC) - written < timedelta(minutes=10)
     assert found["value.topology_hiding"] == "in-force"
@@ -43,4 +39,4 @@ def test_everything_is_measured(updater: Updater, tmp_path: Path) -> None:
 
 
 def test_unavailable_measurements_are_omitted(updater: Updater) -> None:
-    assert updater.inspect() == {"health": "ok"}
+    assert updater.inspect() == {"health": "ok", "value.stir_certificate": "cannot read stir.pem"}
