@@ -494,7 +494,10 @@ class DomainMethods(ServicePart):
     async def create_reader(
         self, request: Any, domains: Sequence[str], caller: Caller
     ) -> DomainReader:
-        """Returns a reader for `domains` at the request's `as_of_time`, or at the current time if that is unset."""
+        """Returns a reader for `domains` at the request's `as_of_time`, or at the current time if that is unset.
+
+        Raises `InvalidField` if the request has a node filter without the SUMMARY view.
+        """
         replica, is_visible = (
             self._replica,
             self._replica.authorizer.build_visibility_predicate(caller),
