@@ -11,6 +11,9 @@ from tests.processes import ProcessStarter, free_port
 
 TOKEN = "secret"
 
+TENANT = "tenant"
+"""The name and token of a user who has no permissions until a test grants them."""
+
 
 def start_api_server(start_process: ProcessStarter, etcd_binary: Path, directory: Path) -> str:
     """Returns the server's URL when it is ready. `TOKEN` has all rights."""
@@ -19,7 +22,7 @@ def start_api_server(start_process: ProcessStarter, etcd_binary: Path, directory
     key, port = directory / "accounts.key", free_port()
     subprocess.run(["openssl", "genpkey", "-quiet", "-algorithm", "RSA", "-out", key], check=True)
     tokens = directory / "tokens"
-    tokens.write_text(f'{TOKEN},admin,admin,"system:masters"\n')
+    tokens.write_text(f'{TOKEN},admin,admin,"system:masters"\n{TENANT},{TENANT},{TENANT}\n')
     command: list[str | Path] = [
         find_program("kube-apiserver"),
         f"--etcd-servers=http://{etcd.endpoint}",
@@ -30,6 +33,7 @@ def start_api_server(start_process: ProcessStarter, etcd_binary: Path, directory
         f"--service-account-key-file={key}",
         f"--service-account-signing-key-file={key}",
         f"--token-auth-file={tokens}",
+        "--authorization-mode=RBAC",
         "--service-cluster-ip-range=10.96.0.0/16",
         "--disable-admission-plugins=ServiceAccount",
     ]

@@ -9,6 +9,7 @@ import os
 import re
 import signal
 import subprocess
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -131,7 +132,7 @@ def run_updater(
             process = subprocess.Popen(
                 [program, verb],
                 cwd=directory,
-                env={**os.environ, **environment},
+                env={**os.environ, **environment, "SOUVERIX_PYTHON": sys.executable},
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=subprocess.STDOUT,

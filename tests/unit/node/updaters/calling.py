@@ -8,6 +8,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -72,6 +73,7 @@ class Updater:
             "SOUVERIX_CONFIG": str(target.config or ""),
             "SOUVERIX_DIR": str(self.own_directory),
             "SOUVERIX_UPDATERS": str(UPDATERS),
+            "SOUVERIX_PYTHON": sys.executable,
             **self.environment,
         }
 

@@ -1,11 +1,10 @@
-"""The `helm` updater, with Helm and a real API server. No pods run, so the tests set the workload status."""
+"""The `helm` updater from installation to removal: crashes, repairs, allowed values and secrets."""
 
 from __future__ import annotations
 
 import json
 import secrets
 import subprocess
-from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -13,10 +12,9 @@ from typing import Any
 import pytest
 
 from souverix.node.updates.states import UpdateState
-from tests.api_server import TOKEN, start_api_server
-from tests.conftest import find_program
 from tests.process.secret_search import files_with
-from tests.processes import ProcessStarter, free_port
+from tests.processes import ProcessStarter, free_port, wait_until
+from tests.release.helm.cluster import Cluster, write_kubeconfig
 from tests.unit.node.updaters.calling import (
     DONE,
     NOT_NOW,
@@ -65,30 +63,6 @@ spec: {containers: [{name: hook, image: hook}]}
 """
 
 
-def write_kubeconfig(path: Path, address: str) -> Path:
-    cluster = {"server": address, "insecure-skip-tls-verify": True}
-    return write_config(
-        path,
-        clusters=[{"name": "c", "cluster": cluster}],
-        users=[{"name": "c", "user": {"token": TOKEN}}],
-        contexts=[{"name": "c", "context": {"cluster": "c", "user": "c"}}],
-        **{"current-context": "c"},
-    )
-
-
-@pytest.fixture(scope="module")
-def kubeconfig(etcd_binary: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    for program in ("helm", "kubectl", "jq"):
-        find_program(program)
-    directory = tmp_path_factory.mktemp("cluster")
-    starter = ProcessStarter(directory)
-    try:
-        address = start_api_server(starter, etcd_binary, directory)
-        yield write_kubeconfig(directory / "kubeconfig", address)
-    finally:
-        starter.stop_all()
-
-
 @dataclass
 class Shop:
     """A chart in a namespace of its own, with one object in another."""
@@ -127,43 +101,45 @@ class Shop:
     def history(self) -> Any:
         return json.loads(self.run("helm history --output=json", self.name))
 
-    def set_pods(self, total: int, ready: int, updated: int) -> None:
-        status = {
-            "observedGeneration": self.web["metadata"]["generation"],
-            "replicas": total,
-            "readyReplicas": ready,
-            "availableReplicas": ready,
-            "updatedReplicas": updated,
-        }
-        patch = json.dumps({"status": status})
-        self.run("kubectl patch deployment web --subresource=status --patch", patch)
+    def wait_for_pods(self, total: int, ready: int, updated: int) -> None:
+        def has_pods() -> bool:
+            status, fields = (
+                self.web["status"],
+                ("replicas", "availableReplicas", "updatedReplicas"),
+            )
+            return [status.get(field, 0) for field in fields] == [total, ready, updated]
+
+        wait_until(has_pods, "the Deployment has counted its pods", 60)
 
 
 @pytest.fixture
-def shop(kubeconfig: Path, tmp_path: Path) -> Shop:
+def shop(cluster: Cluster, tmp_path: Path) -> Shop:
     name = f"shop{secrets.token_hex(3)}"
     tmp_path.joinpath("shop").mkdir()
     environment = {
         "SOUVERIX_COMPONENT": name,
         "NAMESPACE": name,
         "DIRECTORY": str(tmp_path / "shop"),
-        "KUBECONFIG": str(kubeconfig),
+        "KUBECONFIG": str(cluster.kubeconfig),
     }
     return Shop(name, Updater(UPDATERS / "helm", tmp_path, environment))
 
 
 def test_health_reflects_the_new_pods_and_is_unknown_without_the_cluster(
-    shop: Shop, tmp_path: Path
+    shop: Shop, cluster: Cluster, tmp_path: Path
 ) -> None:
     release = shop.release("1", replicas=2)
     shop.updater.do("stage", "apply", target=release)
-    healths = {(2, 0, 2): "failed", (2, 1, 2): "degraded", (3, 2, 1): "degraded", (2, 2, 2): "ok"}
-    for pods, health in healths.items():
-        shop.set_pods(*pods)
+    for ready, health in enumerate(("failed", "degraded", "ok")):
+        for pod in cluster.list_pods(shop.name)[:ready]:
+            cluster.start_pod(pod)
+        shop.wait_for_pods(total=2, ready=ready, updated=2)
         measured = shop.updater.measure()
         assert (measured.health, measured.digest) == (health, release.digest), measured
     shop.updater.do("apply")  # a restart
+    shop.wait_for_pods(total=3, ready=2, updated=1)
     measured = shop.updater.measure()
+    assert (measured.health, measured.digest) == ("degraded", release.digest)
     assert (measured.reason, measured.damage) == ("Deployment web is not rolled out", "")
 
     gone = write_kubeconfig(tmp_path / "gone", f"https://127.0.0.1:{free_port()}")
@@ -269,9 +245,6 @@ def test_application_cannot_adopt_or_remove_another_helm_release(shop: Shop) -> 
 def test_an_application_is_repaired_and_keeps_its_volume_until_it_is_purged(
     shop: Shop, start_process: ProcessStarter
 ) -> None:
-    manager = ("--controllers=deployment", "--leader-elect=false", "--secure-port=0")
-    kubeconfig = f"--kubeconfig={shop.updater.environment['KUBECONFIG']}"
-    start_process("controllers", [find_program("kube-controller-manager"), kubeconfig, *manager])
     application, done = Application(start_process, shop.updater), (UpdateState.SUCCEEDED, "")
     assert application.bring_to(shop.release("1"), db={"password": "hunter2"}) == done
     assert application.after(lambda: shop.run("kubectl set image deployment/web web=x")) == done

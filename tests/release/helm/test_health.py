@@ -1,0 +1,131 @@
+"""Healthy means that the new version is serving, and the work of controllers is not drift.
+
+The docstrings state behaviour that was observed by running Helm 4.2.0 against Kubernetes 1.34.3.
+"""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from souverix.node.helm.objects import Object
+from tests.kubernetes_objects import resource, trunk, trunk_crd, workload
+from tests.processes import wait_until
+from tests.release.helm.sites import WITHIN_S, Site
+from tests.unit.node.updaters.calling import Target, write_config
+
+
+@pytest.mark.parametrize(
+    ("kind", "spec", "reason"),
+    [
+        ("StatefulSet", {"updateStrategy": {"type": "OnDelete"}}, "OnDelete"),
+        ("DaemonSet", {"updateStrategy": {"type": "OnDelete"}}, "OnDelete"),
+        ("StatefulSet", {"updateStrategy": {"rollingUpdate": {"partition": 2}}}, "partition"),
+        ("Deployment", {"paused": True}, "paused"),
+    ],
+)
+def test_version_that_no_pod_runs_is_degraded(
+    site: Site, kind: str, spec: Object, reason: str
+) -> None:
+    """These workloads stay fully available after an upgrade, because they keep their old pods."""
+    site.install(site.release("1", workload(kind, "sbc:1")))
+    site.wait_for_health()
+    site.install(site.release("2", workload(kind, "sbc:2", **spec)))
+    site.wait_for_health("degraded", reason)
+    if reason == "OnDelete":
+        site.kubectl("delete pods --all --wait=false")
+        site.wait_for_health()
+
+
+def test_partial_partition_is_healthy_with_a_warning(site: Site) -> None:
+    strategy = {"rollingUpdate": {"partition": 1}}
+    for version in "12":
+        site.install(
+            site.release(
+                version, workload("StatefulSet", f"sbc:{version}", updateStrategy=strategy)
+            )
+        )
+        site.wait_for_images("sbc:1", f"sbc:{version}")
+        assert ("warning" in site.wait_for_health().values) == (version == "2")
+
+
+def test_ready_condition_of_an_earlier_generation_does_not_count(site: Site) -> None:
+    """The server keeps a custom resource's conditions when its specification changes."""
+    crd = trunk_crd(site.group, "peer")
+    site.install(site.release("1", trunk(site.group, peer="a"), crd=crd))
+    status = {"conditions": [{"type": "Ready", "status": "True", "observedGeneration": 1}]}
+    site.kubectl(
+        f"patch trunks.{site.group} carrier --subresource=status --type=merge --patch",
+        json.dumps({"status": status}),
+    )
+    site.wait_for_health()
+    site.install(site.release("2", trunk(site.group, peer="b"), crd=crd))
+    site.wait_for_health("degraded", "earlier generation")
+
+
+def test_key_that_a_release_drops_from_a_secret_is_removed(site: Site) -> None:
+    """Server-side apply tracks `stringData`, but the server stores `data`, in which a dropped key stays."""
+    old = site.install(
+        site.release("1", resource("Secret", "stir", stringData={"old.key": "a", "both": "b"}))
+    )
+    site.kubectl(
+        "patch secret stir --field-manager=operator --patch", '{"data": {"added": "YQ=="}}'
+    )
+    site.install(
+        site.release("2", resource("Secret", "stir", stringData={"new.key": "c", "both": "b"}))
+    )
+    assert sorted(site.get("secret stir")["data"]) == ["added", "both", "new.key"]
+    site.updater.do("rollback", target=old)
+    assert sorted(site.get("secret stir")["data"]) == ["added", "both", "old.key"]
+    site.wait_for_health()
+
+
+@pytest.mark.parametrize("has_checksum", [False, True])
+def test_config_map_change_warns_until_the_pods_restart(site: Site, has_checksum: bool) -> None:
+    """A change to a ConfigMap alone restarts no pod."""
+    config_map = resource("ConfigMap", "stir", data={"MODE": "{{ .Values.mode }}"})
+    deployment = workload("Deployment", "sbc:1", {"envFrom": [{"configMapRef": {"name": "stir"}}]})
+    if has_checksum:
+        checksum = "{{ include (print $.Template.BasePath `/configmap.yaml`) . | sha256sum }}"
+        deployment["spec"]["template"]["metadata"]["annotations"] = {"checksum/config": checksum}
+    files = {"templates/configmap.yaml": json.dumps(config_map).encode()}
+    site.install(site.release("1", deployment, files=files, mode="soft"))
+    site.install(Target(config=write_config(site.directory / "strict.json", mode="strict")))
+    if not has_checksum:
+        warning = site.wait_for_health().values["warning"]
+        assert "ConfigMap stir changed, but Deployment sbc was not restarted" in warning
+        site.updater.do("apply")
+    assert not site.wait_for_health().values
+
+
+def test_autoscaling_and_role_aggregation_are_not_drift(site: Site) -> None:
+    """Both controllers overwrite a field that the chart sets."""
+    target = {"apiVersion": "apps/v1", "kind": "Deployment", "name": "sbc"}
+    limits = {"scaleTargetRef": target, "minReplicas": 3, "maxReplicas": 3}
+    autoscaler = resource("HorizontalPodAutoscaler", "sbc", "autoscaling/v2", spec=limits)
+    selector = {"matchLabels": {"rbac.authorization.k8s.io/aggregate-to-view": "true"}}
+    role = resource(
+        "ClusterRole",
+        site.name,
+        "rbac.authorization.k8s.io/v1",
+        aggregationRule={"clusterRoleSelectors": [selector]},
+        rules=[],
+    )
+    site.install(site.release("1", workload("Deployment", "sbc:1"), autoscaler, role))
+    site.wait_for_images("sbc:1", "sbc:1", "sbc:1")
+    assert site.get(f"clusterrole {site.name}")["rules"]
+    site.wait_for_health()
+    site.kubectl("set image deployment/sbc sbc=sbc:2 --field-manager=dashboard")
+    wait_until(
+        lambda: site.updater.measure().damage == "Deployment sbc was changed",
+        "drift is reported",
+        WITHIN_S,
+    )
+
+
+def test_starter_chart_of_helm_is_healthy_without_drift(site: Site) -> None:
+    site.run("helm create chart")
+    site.run("tar -cf starter.tar chart")
+    site.install(Target("1", site.directory / "starter.tar"))
+    assert not site.wait_for_health().values

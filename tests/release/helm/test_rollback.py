@@ -1,0 +1,42 @@
+"""A rollback restores service.
+
+The docstrings state behaviour that was observed by running Helm 4.2.0 against Kubernetes 1.34.3.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.kubernetes_objects import workload
+from tests.release.helm.sites import Site
+
+
+@pytest.mark.parametrize("is_rollback", [True, False], ids=["rollback", "fixed release"])
+def test_stuck_pod_of_a_stateful_set_is_replaced(site: Site, is_rollback: bool) -> None:
+    """The controller waits for the broken pod forever (Kubernetes documentation, StatefulSets, "Forced rollback")."""
+    old = site.install(site.release("1", workload("StatefulSet", "sbc:1")))
+    site.wait_for_images("sbc:1", "sbc:1")
+    serving_uid = site.get("pod sbc-0")["metadata"]["uid"]
+    site.install(site.release("2", workload("StatefulSet", "sbc:broken")))
+    site.wait_for_images("sbc:1", "sbc:broken")
+    if is_rollback:
+        site.updater.do("rollback", target=old)
+        site.wait_for_images("sbc:1", "sbc:1")
+        assert site.get("pod sbc-0")["metadata"]["uid"] == serving_uid
+    else:
+        site.install(site.release("3", workload("StatefulSet", "sbc:3")))
+        site.wait_for_images("sbc:3", "sbc:3")
+    site.wait_for_health()
+
+
+def test_rollback_to_the_recreate_strategy(site: Site) -> None:
+    """Server-side apply keeps the defaulted `rollingUpdate`, which the server rejects together with `Recreate`."""
+    old = site.install(
+        site.release("1", workload("Deployment", "sbc:1", strategy={"type": "Recreate"}))
+    )
+    site.install(site.release("2", workload("Deployment", "sbc:broken")))
+    site.updater.do("rollback", target=old)
+    site.wait_for_health()
+    assert site.get("deployment sbc")["spec"]["strategy"] == {"type": "Recreate"}
+    site.install(site.release("3", workload("Deployment", "sbc:3")))
+    assert site.get("deployment sbc")["spec"]["strategy"]["type"] == "RollingUpdate"
