@@ -33,11 +33,11 @@ _PACKAGE_VERSION = re.compile(rf"(?:(?P<epoch>\d+):)?{_NUMBERS}(?P<suffix>[\w.+~
 _PACKAGE_MARKER = re.compile(
     r"""
     \d+:                                    # an epoch
-    | \d.*(
-        ~ | ubuntu\d | \+(deb\d|dfsg|nmu\d|really)
-        | \+(debian|ds|git|repack|svn).*-   # repackaged source: 2.16.1+ds-1
-        | \+[^+-]*\d-[\d.]+$                # a snapshot with a revision: 6.4+20220108-1
-        | -[\d.]+\+b\d+$                    # a rebuild: 5.2.15-2+b8
+    | \d.*(~ | ubuntu\d | deb\d+u\d | \+(deb\d|dfsg|nmu\d|really) | \+.*\+)
+    # A revision, unless the "+" starts typical build metadata.
+    | (?!.*\+((build|ci|commit|sha)[\d.-] | \d{4}-\d\d-\d\d$)) (
+        \d.*\+.*-[\d.]+(build\d+)?$         # 1.7.1+gh-2
+        | \d.*-[\d.]+\+[a-z]+\d{1,3}$       # 5.2.15-2+b8
     )
     """,
     re.VERBOSE,
@@ -45,6 +45,9 @@ _PACKAGE_MARKER = re.compile(
 
 #: A dot or a revision distinguishes "9.2p1" and "2025b-1" from a Git hash that starts with a digit.
 _DOT_OR_REVISION = re.compile(r"\d+\.\d|.*-[\d.]+$")
+
+#: A Git hash in place of a number, as in "4c1f09a-1" and "1.0.4c1f09a". A date with a letter is not a hash.
+_GIT_HASH = re.compile(r"([\d.]+\.(?=\w+$))?(?!\d+\b|20\d{6}[a-f]\b)[\da-f]{7,}\b")
 
 #: The first number of a RHEL CoreOS version such as 418.94.202506251005-0, which means OpenShift 4.18 on RHEL 9.4.
 #: OpenShift 4.1 was written as "410.8", and 4.10 as "410.84".
@@ -71,6 +74,7 @@ class Precedence(NamedTuple):
 class Version(NamedTuple):
     """A parsed version. Missing parts are zero or empty."""
 
+    text: str
     component: str
     precedence: Precedence
     build: str
@@ -80,7 +84,7 @@ class Version(NamedTuple):
     @property
     def is_prerelease(self) -> bool:
         """Whether this version precedes the version with the same numbers and no suffix."""
-        return self.precedence.suffix_weights < _weigh_suffix("")
+        return self.precedence.suffix_weights < _weigh("")
 
     def is_comparable_to(self, other: Version) -> bool:
         """Returns False if the versions name different components."""
@@ -102,14 +106,17 @@ def read_version(text: str) -> Version | None:
         return None
     is_package = bool(_PACKAGE_MARKER.match(text))
     match = None if is_package else _SEMANTIC_VERSION.fullmatch(text)
-    if match is None and (is_package or _DOT_OR_REVISION.match(text)):
+    if match is None and (
+        is_package or (_DOT_OR_REVISION.match(text) and not _GIT_HASH.match(text))
+    ):
         match = _PACKAGE_VERSION.fullmatch(text)
     if match is None:
         return None
     parts = match.groupdict("")
     epoch, suffix = int(parts.get("epoch") or 0), parts["suffix"]
-    precedence = Precedence(epoch, _read_numbers(parts["numbers"]), _weigh_suffix(suffix), suffix)
-    return Version(parts.get("component", ""), precedence, parts.get("build", ""), is_package)
+    weights = _weigh(_PRERELEASE_SEPARATOR.sub("~", suffix))
+    precedence = Precedence(epoch, _read_numbers(parts["numbers"]), weights, suffix)
+    return Version(text, parts.get("component", ""), precedence, parts.get("build", ""), is_package)
 
 
 def version_sort_key(text: str) -> tuple[Precedence | tuple[()], str]:
@@ -118,14 +125,22 @@ def version_sort_key(text: str) -> tuple[Precedence | tuple[()], str]:
     return version.precedence if version else (), text
 
 
-def contradicts_semver(first: Version, second: Version) -> bool:
-    """Returns whether two versions might follow Semantic Versioning, which would reverse their order."""
-    older, newer = sorted((first.precedence, second.precedence))
-    return (
-        not (first.is_package or second.is_package)
-        and older.numbers == newer.numbers
-        and _semver_suffix_key(older.suffix) > _semver_suffix_key(newer.suffix)
-    )
+def contradicts_native_order(first: Version, second: Version) -> bool:
+    """Returns whether the scheme that two versions appear to follow would reverse their order.
+
+    No single order can agree with every scheme. Semantic Versioning puts "1.0-r10" before "1.0-r9", and dpkg, which
+    counts trailing zeros, puts "1.2-3+deb12u1" before "1.2.0-1".
+    """
+    older, newer = sorted((first, second), key=lambda version: version.precedence)
+    if older.is_package or newer.is_package:
+        return (
+            older.precedence.epoch == newer.precedence.epoch
+            and older.text[0].isdecimal()
+            and newer.text[0].isdecimal()
+            and _dpkg_key(older) > _dpkg_key(newer)
+        )
+    has_same_numbers = older.precedence.numbers == newer.precedence.numbers
+    return has_same_numbers and _semver_suffix_key(older) > _semver_suffix_key(newer)
 
 
 def _read_numbers(text: str) -> tuple[int, ...]:
@@ -137,14 +152,13 @@ def _read_numbers(text: str) -> tuple[int, ...]:
     return tuple(numbers)
 
 
-def _weigh_suffix(suffix: str) -> tuple[int, ...]:
+def _weigh(fragment: str) -> tuple[int, ...]:
     """Returns a sort key that implements section 5.6.12 of the Debian Policy Manual.
 
     The revision follows the last hyphen and is compared last. Within each part, text and numbers alternate.
     """
-    suffix = _PRERELEASE_SEPARATOR.sub("~", suffix)
     weights: list[int] = []
-    for part in suffix.rsplit("-", 1) if "-" in suffix else (suffix, ""):
+    for part in fragment.rsplit("-", 1) if "-" in fragment else (fragment, ""):
         # The last match is always empty, and marks the end of the part.
         for text, digits in re.findall(r"(\D*)(\d*)", part or "0"):
             weights += (*map(_weigh_character, text), 0, int(digits or 0))
@@ -158,7 +172,13 @@ def _weigh_character(character: str) -> int:
     return ord(character) if character.isalpha() else ord(character) + 128
 
 
-def _semver_suffix_key(suffix: str) -> tuple[bool, list[tuple[int, int, str]]]:
+def _dpkg_key(version: Version) -> tuple[int, ...]:
+    """Returns dpkg's sort key for versions with the same epoch."""
+    return _weigh(version.text.rpartition(":")[2])
+
+
+def _semver_suffix_key(version: Version) -> tuple[bool, list[tuple[int, int, str]]]:
     """Returns a sort key: any suffix before none, numbers before words, fewer parts before more."""
+    suffix = version.precedence.suffix
     parts = suffix.removeprefix("-").split(".")
     return not suffix, [(0, int(part), "") if part.isdecimal() else (1, 0, part) for part in parts]

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from souverix.v1 import drift_pb2
-from souverix.version_order import Version, contradicts_semver, read_version
+from souverix.version_order import Version, contradicts_native_order, read_version
 
 
 class VersionDifference(NamedTuple):
@@ -33,7 +33,7 @@ def get_version_difference(desired: str, actual: str) -> VersionDifference | Non
         return VersionDifference(drift_pb2.DRIFT_SEVERITY_HIGH, "other_component")
     if actual_version.precedence == desired_version.precedence:
         return VersionDifference(drift_pb2.DRIFT_SEVERITY_LOW, "other_build")
-    if contradicts_semver(desired_version, actual_version):
+    if contradicts_native_order(desired_version, actual_version):
         return VersionDifference(drift_pb2.DRIFT_SEVERITY_MEDIUM, "ambiguous_order")
     return _rate_distance(desired_version, actual_version)
 

@@ -45,6 +45,8 @@ versions = st.builds(
         ("1.4.7", "1.4.7+build.5"),
         ("1.4.7", "1.4.7+build-5"),
         ("1.4.7", "1.4.7+2025-05-30"),
+        ("1.4.7", "1.4.7+git-4c1f09a"),
+        ("1.4.7", "1.4.7+build.5-1"),
         ("1.04.7", "1.4.7"),
         ("nightly", "nightly"),
     ],
@@ -151,6 +153,11 @@ def test_only_a_downgrade_across_a_marked_version_is_irreversible(
         ("1.2.3.4-rc1", "1.2.3.4"),
         ("1.2+dfsg-1+deb12u1", "1.2+dfsg-2"),
         ("6.4+20220108-1+deb12u1", "6.4+20220108-2"),
+        ("1.7.1+gh-1+deb12u1", "1.7.1+gh-2"),
+        ("1.7.1+gh-2~bpo12+1", "1.7.1+gh-2"),
+        ("2.36-9+rpt1+deb12u4", "2.36-9+rpt2"),
+        ("2.16.1+ds-deb12u8", "2.16.1+ds-deb12u11"),
+        ("20211129.8cd63c5-1", "20230122.806ae71-2"),
         ("5.2.15-2+b8", "5.2.15-2+b13"),
         ("2025b-0+deb12u1", "2025b-1"),
         ("3.0.7-27.el9", "3.0.7-28.el9_4"),
@@ -167,6 +174,8 @@ def test_only_a_change_to_an_earlier_version_is_a_downgrade(earlier: str, later:
     [
         ("7.2", "7.2-1"),
         ("4c1f09a", "9e6a853"),
+        ("4c1f09a-1", "9e6a853-1"),
+        ("1.0.4c1f09a", "1.0.9e6a853"),
         ("1:2.0", "nightly"),
         ("1:2.0", ""),
         ("1.0a1", "1.0"),
@@ -180,10 +189,17 @@ def test_change_between_unordered_versions_is_not_a_downgrade(one: str, other: s
 
 @pytest.mark.parametrize(
     ("earlier", "later"),
-    [("1.0-r9", "1.0-r10"), ("1.0", "1.0-r1"), ("7.2", "7.2-1"), ("6.7-rc9", "6.7-rc10")],
+    [
+        ("1.0-r9", "1.0-r10"),
+        ("1.0", "1.0-r1"),
+        ("7.2", "7.2-1"),
+        ("6.7-rc9", "6.7-rc10"),
+        ("1.2-3+deb12u1", "1.2.0-1"),
+        ("1.0+local1~bpo12", "1.0+local1"),
+    ],
 )
 def test_order_is_ambiguous_where_version_schemes_disagree(earlier: str, later: str) -> None:
-    """The order is that of `dpkg --compare-versions` 1.21. Semantic Versioning 2.0.0, section 11, reverses it."""
+    """The order is that of `dpkg --compare-versions` 1.21. The rules of Semantic Versioning 2.0.0 reverse it."""
     for pair in ((earlier, later), (later, earlier)):
         assert is_order_ambiguous(*pair)
         assert not is_downgrade(*pair)
