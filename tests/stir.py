@@ -16,7 +16,8 @@ from cryptography.hazmat.primitives.serialization import (
     PrivateFormat,
 )
 
-CA_NAME = "SHAKEN CA"
+#: OpenSSL prints the accented letter as an escape sequence.
+CA_NAME = "Autorité SHAKEN"
 LEAF_SERIAL, CA_SERIAL = 0xF001, 2
 TN_AUTH_LIST = x509.ObjectIdentifier("1.3.6.1.5.5.7.1.26")
 
@@ -57,10 +58,10 @@ class Credentials:
         directory.joinpath("stir.key").write_bytes(key_pem)
 
 
-def create_crl(entries: dict[int, str | None], days_left: int) -> bytes:
+def create_crl(entries: dict[int, str | None], days_left: int, signer: str = "STI-PA CRL") -> bytes:
     """Returns a DER-encoded CRL. `entries` maps each revoked serial number to the issuer that its entry names."""
     issued = _in_days(-2)
-    crl = x509.CertificateRevocationListBuilder(_name("STI-PA CRL"), issued, _in_days(days_left))
+    crl = x509.CertificateRevocationListBuilder(_name(signer), issued, _in_days(days_left))
     for serial, issuer in entries.items():
         entry = x509.RevokedCertificateBuilder(serial, issued)
         if issuer:

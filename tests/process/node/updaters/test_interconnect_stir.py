@@ -99,6 +99,12 @@ def test_revocations_match_by_issuer_and_serial_number(
     assert inspect(tmp_path)["certificate"] == status
 
 
+def test_an_entry_without_an_issuer_belongs_to_the_crl_signer(tmp_path: Path) -> None:
+    Credentials().install(tmp_path)
+    tmp_path.joinpath("stir.crl").write_bytes(create_crl({LEAF_SERIAL: None}, 1, signer=CA_NAME))
+    assert inspect(tmp_path)["certificate"] == "certificate 1 in stir.pem is revoked"
+
+
 def test_a_real_30_day_certificate_lacks_only_its_private_key(tmp_path: Path) -> None:
     """The key is checked last, so this chain passes every other check from the second of its issuance."""
     shutil.copy(REAL_CERTIFICATES / "transnexus.pem", tmp_path / "stir.pem")
