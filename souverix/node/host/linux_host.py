@@ -359,11 +359,13 @@ def _find_image_version(os_release: Mapping[str, str]) -> str:
 
     The os-release file is part of the image, so a staged update does not change it before the reboot.
     """
-    if version := os_release.get("OSTREE_VERSION") or os_release.get("IMAGE_VERSION"):
-        return version
+    version = os_release.get("OSTREE_VERSION") or os_release.get("IMAGE_VERSION", "")
     # RHCOS has ID=rhcos up to OpenShift 4.18. From 4.19, it has ID=rhel and is marked as a variant.
     is_coreos = os_release.get("ID") == "rhcos" or os_release.get("VARIANT_ID") == "coreos"
-    return os_release.get("VERSION", "").partition(" ")[0] if is_coreos else ""
+    if is_coreos and not version:
+        version = os_release.get("VERSION", "")
+    # A code name, as in "9.6.20250530-0 (Plow)", would make the version impossible to order.
+    return version.partition(" (")[0]
 
 
 def _parse_int(text: str) -> int:

@@ -52,7 +52,8 @@ _WORD_PATTERN: Final = re.compile(r"[a-z]+")
 #: Matches "418.94", which is OpenShift 4.18 on RHEL 9.4.
 _RHCOS_IMAGE_VERSION: Final = re.compile(r"4\d{1,2}\.([89])(\d{1,2})")
 _OPENSHIFT_VERSION: Final = re.compile(r"4\.(\d+)")
-#: The OpenShift 4 minor versions of each RHEL release, as long as RHCOS was numbered after OpenShift.
+#: The OpenShift 4 minor versions of each RHEL release, as long as RHCOS was numbered after OpenShift. According to
+#: its release notes, OpenShift 4.12 uses RHEL 8.6, and 4.13 uses RHEL 9.2.
 _OPENSHIFT_MINORS: Final = {"8": range(1, 13), "9": range(13, 19)}
 
 

@@ -39,11 +39,14 @@ _VENDOR_IMAGE: Final = re.compile(
 _MAIN_SOURCE: Final = re.compile(r"linux(-\d+\.\d+)?")
 _SIGNED_SOURCE: Final = re.compile(r"linux-signed(.*?)(?:-amd64|-arm64|-i386)?")
 
+#: The flavours of RHEL, Fedora, Oracle Linux (uek), ELRepo (ml, lt) and Amazon Linux (kernel6.12).
 _RPM_KERNEL_CODE: Final = re.compile(
-    r"kernel(?P<flavour>(-(rt|16k|64k|debug|zfcpdump|uek|ml|lt))*)(-(core|kvm|modules|uki)(-.+)?)?"
+    r"kernel(?P<flavour>(\d+\.\d+)?(-(rt|16k|64k|debug|lpae|zfcpdump|uek|ml|lt))*)"
+    r"(-(core|kvm|modules|uki)(-.+)?)?"
 )
 #: Matches "5.14.0-427.20.1.el9_4.x86_64+rt": the package version, the architecture and an optional flavour.
-_RPM_RELEASE: Final = re.compile(r"(?P<version>.+)\.\w+(\+(?P<flavour>[\w+-]+))?")
+#: Oracle Linux writes ".debug" instead of "+debug".
+_RPM_RELEASE: Final = re.compile(r"(?P<version>.+?)\.\w+((\+|\.(?=debug$))(?P<flavour>[\w+-]+))?")
 
 #: The name prefix for a running kernel that no package provides, by package type.
 _PLACEHOLDER_PREFIXES: Final = {"deb": "linux-image-", "rpm": "kernel-"}
@@ -53,7 +56,7 @@ _BY_PRODUCTS: Final = {
     "deb": re.compile(
         r"linux-(.+-)?(headers|tools|buildinfo|source|lib-rust|libc-dev|dbgsym)(-.+)?"
     ),
-    "rpm": re.compile(r"kernel-(.+-)?(headers|devel|doc|tools|abi|debuginfo)(-.+)?"),
+    "rpm": re.compile(r"kernel[\d.]*-(.+-)?(headers|devel|doc|tools|abi|debuginfo)(-.+)?"),
 }
 
 
@@ -151,10 +154,10 @@ def _find_running_rpms(installed: Sequence[SbomComponent], release: str) -> list
         type_, _, name = component.package
         if type_ == "rpm" and (code := _RPM_KERNEL_CODE.fullmatch(name)):
             by_flavour[code["flavour"].removeprefix("-")].append(component)
-    # Without a suffix, the standard kernel comes first. A flavour that has its own versions needs no suffix either, as
-    # in 5.14.0-284.11.1.rt14.296.el9_2.x86_64.
-    suffix = running["flavour"]
-    for flavour in [re.sub("[+_]", "-", suffix)] if suffix else sorted(by_flavour):
+    # The suffix omits a flavour that has its own versions, as in 5.14.0-284.11.1.rt14.296.el9_2.x86_64. So try the
+    # exact flavour first, and then longer names.
+    suffix = re.sub("[+_]", "-", running["flavour"] or "")
+    for flavour in sorted((name for name in by_flavour if name.endswith(suffix)), key=len):
         packages = by_flavour[flavour]
         if kernels := [
             package

@@ -50,6 +50,12 @@ def encode_sbom(host: LinuxHost, packages: Packages) -> bytes:
     return b"".join(blob.chunks.values())
 
 
+@pytest.mark.parametrize("field", ["VERSION", "OSTREE_VERSION", "IMAGE_VERSION"])
+def test_image_version_omits_the_code_name(tmp_path: Path, field: str) -> None:
+    write(tmp_path, "etc/os-release", f'VARIANT_ID=coreos\n{field}="9.6.20250530-0 (Plow)"')
+    assert LinuxHost(tmp_path).inventory().os.image_version == "9.6.20250530-0"
+
+
 @pytest.mark.parametrize("image_version", OS_RELEASES)
 async def test_host_is_affected_until_it_runs_the_fixed_kernel(
     root: Controller, tmp_path: Path, image_version: str
@@ -110,6 +116,8 @@ async def test_unreadable_database_is_unknown_even_if_dpkg_lists_packages(
         ("418.94.202506251005-0", "9.4"),
         ("43.81.202003052336.0", "8.1"),
         ("9.6.20250530-0", "9.6"),
+        ("4.12", "8"),  # openshift/openshift-docs, pull request 54591
+        ("4.13", "9"),  # openshift/openshift-docs, pull request 56254
         ("4.18", "9"),
         ("4.99", ""),
     ],
@@ -132,6 +140,8 @@ def test_only_the_running_kernel_flavour_is_active() -> None:
         f"{FIXED}.x86_64+rt": f"kernel-rt-core@{FIXED}",
         f"{FIXED}.aarch64+64k-debug": f"kernel-64k-debug-core@{FIXED}",
         "5.14.0-284.11.1.rt14.296.el9_2.x86_64": "kernel-rt-core@5.14.0-284.11.1.rt14.296.el9_2",
+        "5.15.0-106.131.4.el8uek.x86_64.debug": "kernel-uek-debug-core@5.15.0-106.131.4.el8uek",
+        "6.12.90-120.164.amzn2023.x86_64": "kernel6.12@6.12.90-120.164.amzn2023",
     }
     items = [{"purl": f"pkg:rpm/redhat/{kernel}"} for kernel in kernels.values()]
     for release, expected in kernels.items():
