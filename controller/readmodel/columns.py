@@ -99,6 +99,7 @@ INTERNED_COLUMNS: dict[str, Any] = {
 NARROW_COLUMNS = (
     *("region", "zone", "component_type", "relay", "lifecycle_state", "declared", "constraints"),
     *("governing_policy", "policy_names", "applying_policies", "drift_kinds", "hardware", "issuer"),
+    "target_versions",
 )
 
 #: Columns that record the inputs from which a row was computed.
