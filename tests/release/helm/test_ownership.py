@@ -118,3 +118,20 @@ def test_object_that_another_release_has_taken_over_is_left_alone(site: Site) ->
     assert "has moved to Helm release" in site.rejection(site.release("2"))
     site.updater.do("remove")
     assert site.get("configmap routes")
+
+
+def test_objects_with_data_survive_when_a_chart_drops_them(site: Site) -> None:
+    """Helm deletes a CRD that moves from `templates/` to `crds/`, and with it the objects of every release."""
+    crd = trunk_crd(site.group, "peer")
+    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    claims = [resource("PersistentVolumeClaim", name, spec=spec) for name in ("calls", "unbound")]
+    old = site.install(site.release("1", crd, resource("Namespace", site.name), *claims))
+    site.kubectl("patch pvc calls --subresource=status --patch", '{"status": {"phase": "Bound"}}')
+    site.install_other_release(site.release("1", trunk(site.group, peer="a")))
+    site.install(site.release("2", crd=crd))
+    assert site.get(f"trunks.{site.group} carrier --namespace=default")
+    assert site.get(f"namespace {site.name}")["status"]["phase"] == "Active"
+    remaining = [claim["metadata"] for claim in site.get("pvc")["items"]]
+    assert [claim["name"] for claim in remaining if "deletionTimestamp" not in claim] == ["calls"]
+    site.updater.do("rollback", target=old)
+    site.wait_for_health()

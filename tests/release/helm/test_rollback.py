@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.kubernetes_objects import workload
+from tests.kubernetes_objects import resource, workload
 from tests.release.helm.sites import Site
 
 
@@ -40,3 +40,28 @@ def test_rollback_to_the_recreate_strategy(site: Site) -> None:
     assert site.get("deployment sbc")["spec"]["strategy"] == {"type": "Recreate"}
     site.install(site.release("3", workload("Deployment", "sbc:3")))
     assert site.get("deployment sbc")["spec"]["strategy"]["type"] == "RollingUpdate"
+
+
+def test_rollback_stops_using_the_service_account_that_it_deletes(site: Site) -> None:
+    """The server restores a removed `serviceAccountName` from its alias `serviceAccount`, which no client owns."""
+    old = site.install(site.release("1", workload("Deployment", "sbc:1")))
+    deployment = workload("Deployment", "sbc:broken")
+    deployment["spec"]["template"]["spec"]["serviceAccountName"] = "sbc"
+    site.install(site.release("2", resource("ServiceAccount", "sbc"), deployment))
+    site.updater.do("rollback", target=old)
+    assert "serviceAccountName" not in site.get("deployment sbc")["spec"]["template"]["spec"]
+
+
+def test_rollback_that_fails_for_one_object_still_replaces_a_stuck_pod(site: Site) -> None:
+    """Helm restores the other objects if the server refuses to undo a change, such as `immutable: true`."""
+    routes = resource("ConfigMap", "routes")
+    old = site.install(site.release("1", routes, workload("StatefulSet", "sbc:1")))
+    site.wait_for_images("sbc:1", "sbc:1")
+    site.install(
+        site.release("2", routes | {"immutable": True}, workload("StatefulSet", "sbc:broken"))
+    )
+    site.wait_for_images("sbc:1", "sbc:broken")
+    code, output = site.updater.call("rollback", old)
+    assert code == 1
+    assert "immutable" in output
+    site.wait_for_images("sbc:1", "sbc:1")

@@ -85,3 +85,10 @@ def test_rejection_does_not_reveal_values(site: Site) -> None:
     output = site.rejection(site.release("1", invalid, mode="hunter2"))
     assert 'Unsupported value: "***"' in output
     assert "hunter2" not in output
+
+
+def test_manual_edit_does_not_hide_a_change_to_an_immutable_field(site: Site) -> None:
+    site.install(site.release("1", workload("StatefulSet", "sbc:1")))
+    site.kubectl("set env statefulset/sbc DEBUG=1")
+    changed = workload("StatefulSet", "sbc:2", serviceName="other")
+    assert "updates to statefulset spec" in site.rejection(site.release("2", changed))
