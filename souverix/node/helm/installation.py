@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 
 from souverix.node.helm.chart import Chart, Rendering
@@ -20,7 +21,13 @@ from souverix.node.helm.objects import (
     namespace_of,
     title_of,
 )
-from souverix.node.helm.ownership import RELEASE_NAME, hand_over_fields, is_kept, with_owner
+from souverix.node.helm.ownership import (
+    RELEASE_NAME,
+    RESOURCE_POLICY,
+    hand_over_fields,
+    is_kept,
+    with_owner,
+)
 from souverix.node.helm.release import Receipt, ReceiptStore, Release
 from souverix.node.helm.staging import read_crd_plan, read_owned_objects, validate
 from souverix.node.helm.workloads import (
@@ -48,10 +55,9 @@ def install(release: Release, chart: Chart, receipts: ReceiptStore, *, is_rollba
     receipts.write(replace(previous, revision=""))
     _apply_crds(release, plan)
     _recover(release)
-    if is_rollback and (revision := release.find_revision(description=chart.describe())):
-        before = _roll_back(release, revision)
-    else:
-        before = _upgrade(release, chart, is_rollback=is_rollback)
+    before = (
+        _restore(release, chart) if is_rollback else _upgrade(release, chart, is_rollback=False)
+    )
     release.refresh()
     after = cluster.read(release.read_manifest())
     _delete_stuck_pods(cluster, after, is_rollback=is_rollback)
@@ -127,10 +133,25 @@ def _recover(release: Release) -> None:
     release.refresh()
 
 
+def _restore(release: Release, chart: Chart) -> Snapshot:
+    """Returns to an earlier chart, and returns the previous state of its objects."""
+    try:
+        if revision := release.find_revision(description=chart.describe()):
+            return _roll_back(release, revision)
+        return _upgrade(release, chart, is_rollback=True)
+    except CommandFailed:
+        # Some changes are permanent, such as a volume's growth. Helm has still restored the other objects.
+        with contextlib.suppress(CommandFailed):
+            live = release.cluster.read(release.read_manifest())
+            _delete_stuck_pods(release.cluster, filter(release.may_change, live), is_rollback=True)
+        raise
+
+
 def _roll_back(release: Release, revision: int, *options: str) -> Snapshot:
     """Restores a revision, and returns the previous state of its objects."""
     wanted = release.read_manifest(revision)
     live = read_owned_objects(release, Rendering(wanted, hooks=[]))
+    _keep_dropped_data(release, live)
     _prepare_objects(release.cluster, wanted, live)
     release.cluster.run(
         "helm",
@@ -155,9 +176,27 @@ def _upgrade(release: Release, chart: Chart, *, is_rollback: bool) -> Snapshot:
     live = read_owned_objects(release, rendering)
     if not is_rollback:  # A rollback restores as much as it can.
         validate(release, rendering, live)
+    _keep_dropped_data(release, live)
     _prepare_objects(cluster, rendering.objects, live)
     chart.install()
     return live
+
+
+def _keep_dropped_data(release: Release, remaining: Snapshot) -> None:
+    """Stops Helm from deleting data, which no rollback can restore and which may belong to other releases."""
+    cluster = release.cluster
+    for item in release.read_installed_manifests():
+        if kind_of(item) not in _KINDS_WITH_DATA or remaining.find(item):
+            continue
+        try:
+            live = cluster.read([item]).find(item)
+        except CommandFailed as error:
+            if error.is_forbidden:
+                continue  # Helm does not delete what it cannot read.
+            raise
+        # An unbound claim is empty, and its immutable fields would block a corrected chart.
+        if live and not is_kept(live) and dig(live, "status", "phase") != "Pending":
+            cluster.patch(live, {"metadata": {"annotations": {RESOURCE_POLICY: "keep"}}})
 
 
 def _prepare_objects(cluster: Cluster, wanted: Sequence[Object], snapshot: Snapshot) -> None:
@@ -172,7 +211,7 @@ def _prepare_objects(cluster: Cluster, wanted: Sequence[Object], snapshot: Snaps
             cluster.patch(live, {"metadata": {"managedFields": managers}})
 
 
-def _delete_stuck_pods(cluster: Cluster, live: Snapshot, *, is_rollback: bool) -> None:
+def _delete_stuck_pods(cluster: Cluster, live: Iterable[Object], *, is_rollback: bool) -> None:
     def is_observed(item: Object) -> bool:
         return bool(dig(item, "status", "observedGeneration") == item["metadata"]["generation"])
 

@@ -49,8 +49,8 @@ def is_edited(item: Object) -> bool:
 def hand_over_fields(live: Object, wanted: Object) -> list[Object] | None:
     """Returns the `managedFields` with which Helm's next apply removes leftovers, or None if there are no leftovers.
 
-    Server-side apply removes only fields that the caller owns. Helm owns neither manual additions, nor the `data` keys
-    into which the server has converted a Secret's `stringData`.
+    Server-side apply removes only fields that the caller owns. Helm owns neither manual additions, nor the copies
+    that the server makes of some fields.
     """
     managers = managers_of(live)
     absorbed = [
@@ -60,14 +60,8 @@ def hand_over_fields(live: Object, wanted: Object) -> list[Object] | None:
         or (entry.get("manager"), entry["operation"]) == (HELM_MANAGER, "Apply")
     ]
     fields: Object = reduce(_merge, (entry["fieldsV1"] for entry in absorbed), {})
-    dropped_keys: Object = {
-        key: {}
-        for key in fields.get("f:stringData", ())
-        if kind_of(live) == "Secret"
-        and key.removeprefix("f:") not in dig(wanted, "stringData", default={})
-    }
-    if dropped_keys:
-        fields = _merge(fields, {"f:data": dropped_keys})
+    if copies := _find_dropped_keys(fields, wanted) | _find_dropped_account(fields, wanted):
+        fields = _merge(fields, copies)
     elif not is_edited(live):
         return None
     helm_entry = {
@@ -78,6 +72,28 @@ def hand_over_fields(live: Object, wanted: Object) -> list[Object] | None:
         "fieldsV1": fields,
     }
     return [*(entry for entry in managers if entry not in absorbed), helm_entry]
+
+
+def _find_dropped_keys(owned: Object, wanted: Object) -> Object:
+    """Returns the fields in a Secret's `data` that hold the keys dropped from its `stringData`."""
+    keys: Object = {
+        key: {}
+        for key in owned.get("f:stringData", ())
+        if key.removeprefix("f:") not in dig(wanted, "stringData", default={})
+    }
+    return {"f:data": keys} if keys and kind_of(wanted) == "Secret" else {}
+
+
+def _find_dropped_account(owned: Object, wanted: object) -> Object:
+    """Returns the alias `serviceAccount`, from which the server would restore a dropped `serviceAccountName`."""
+    if "f:serviceAccountName" in owned and not dig(wanted, "serviceAccountName"):
+        return {"f:serviceAccount": {}}
+    return {
+        f"f:{name}": alias
+        for name in ("spec", "template", "jobTemplate")
+        if f"f:{name}" in owned
+        and (alias := _find_dropped_account(owned[f"f:{name}"], dig(wanted, name)))
+    }
 
 
 def _is_manual_edit(entry: Object) -> bool:

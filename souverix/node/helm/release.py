@@ -84,6 +84,16 @@ class Release:
             self.cluster.run("helm", "get", "manifest", self.name, f"--revision={revision}")
         )
 
+    def read_installed_manifests(self) -> list[Object]:
+        """Returns the objects that Helm deletes unless the next revision has them.
+
+        A rollback starts from the last revision, but an upgrade starts from the last one that succeeded.
+        """
+        items, deployed = self.read_manifest(), self.find_revision(status="deployed")
+        if deployed and deployed != self.history[-1]["revision"]:
+            items += self.read_manifest(deployed)
+        return items
+
     def may_change(self, live: Object) -> bool:
         """Returns whether no other release owns the object."""
         return owner_of(live) in ("", f"{self.cluster.namespace}/{self.name}")

@@ -38,6 +38,10 @@ from souverix.node.helm.workloads import find_blocked_strategy
 STAND_IN_NAMESPACE = "default"
 """Receives the dry runs for namespaces that do not exist yet."""
 
+_IMMUTABLE_FIELD_ERROR = re.compile(
+    "immutable|may not change|cannot change|updates to statefulset spec|can not be less than"
+)
+
 
 def stage(release: Release, chart: Chart) -> None:
     """Raises Rejected if the installation would fail, or Unavailable if the cluster cannot tell now."""
@@ -88,7 +92,7 @@ def read_owned_objects(release: Release, rendering: Rendering) -> Snapshot:
             raise Rejected(f"{title_of(item)} belongs to Helm release {owner_of(item)}")
     try:
         dropped = release.cluster.read(
-            item for item in release.read_manifest() if not live.find(item)
+            item for item in release.read_installed_manifests() if not live.find(item)
         )
     except CommandFailed:
         return live  # The objects of a failed revision may be unreadable, which must not block a rollback.
@@ -122,7 +126,7 @@ def validate(
         for item in rendering.objects
     ]
     # Helm recreates hooks, so their immutable fields may change.
-    probes += [_Probe(hook, ignores_live_state=True) for hook in rendering.hooks]
+    probes += [_Probe(hook, is_created_anew=True) for hook in rendering.hooks]
     probes = [
         _move_to_stand_in(probe)
         if (namespace_of(probe.item) or cluster.namespace) in new_namespaces
@@ -134,7 +138,7 @@ def validate(
         return
     for probe in probes:
         error = _dry_run(cluster, probe.item)
-        if error and _deserves_retry(cluster, probe):
+        if error and _deserves_retry(cluster, probe, error):
             error = _dry_run(cluster, _rename(probe.item))
         if error is None or _is_inconclusive(error, probe, new_items, is_exact=rendering.is_exact):
             continue
@@ -163,8 +167,10 @@ class _Probe:
     """An object as it is sent in the dry run."""
 
     item: Object
-    #: Whether a live object of the same name can cause errors that the installation would not meet.
-    ignores_live_state: bool = False
+    #: Whether a live object of the same name is irrelevant to the installation.
+    is_created_anew: bool = False
+    #: Whether the live object has manual edits, which the installation reverts.
+    is_edited: bool = False
     is_in_stand_in: bool = False
 
 
@@ -172,18 +178,20 @@ def _probe_object(item: Object, live: Object | None) -> _Probe:
     """Anticipates that the installation first switches a blocked strategy, and reverts manual edits."""
     if field := find_blocked_strategy(item, live):
         item = {**item, "spec": {**item["spec"], field: {"type": "RollingUpdate"}}}
-    return _Probe(item, ignores_live_state=live is not None and is_edited(live))
+    return _Probe(item, is_edited=live is not None and is_edited(live))
 
 
 def _move_to_stand_in(probe: _Probe) -> _Probe:
     item = with_metadata(probe.item, namespace=STAND_IN_NAMESPACE)
-    return _Probe(item, ignores_live_state=True, is_in_stand_in=True)
+    return _Probe(item, is_created_anew=True, is_in_stand_in=True)
 
 
-def _deserves_retry(cluster: Cluster, probe: _Probe) -> bool:
+def _deserves_retry(cluster: Cluster, probe: _Probe, error: CommandFailed) -> bool:
     """Returns whether a rejected object gets a second dry run under an unused name."""
+    if probe.is_edited:  # Reverting the edits does not make an immutable field mutable.
+        return not _IMMUTABLE_FIELD_ERROR.search(error.stderr)
     try:
-        return probe.ignores_live_state and (
+        return probe.is_created_anew and (
             not name_of(probe.item) or any(cluster.read([probe.item]))
         )
     except CommandFailed:

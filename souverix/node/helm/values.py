@@ -75,9 +75,14 @@ class Masker:
         self._strings: set[str] = set()
 
     def add_values(self, values: object) -> None:
-        """Registers every string in a JSON value, in plaintext, in base64 and with escapes."""
-        for _, value in _iter_leaves(values):
-            if isinstance(value, str) and len(value) >= MIN_MASKED_CHARS:
+        """Registers every string in a JSON value, in plaintext, in base64 and with escapes.
+
+        Each line is also registered by itself, because templates trim and indent values such as PEM keys.
+        """
+        strings = [leaf for _, leaf in _iter_leaves(values) if isinstance(leaf, str)]
+        lines = [line.strip() for string in strings for line in string.splitlines()]
+        for value in {*strings, *lines}:
+            if len(value) >= MIN_MASKED_CHARS:
                 quoted = json.dumps(value, ensure_ascii=False)[1:-1]
                 go_json = re.sub("[<>&]", lambda match: f"\\u{ord(match[0]):04x}", quoted)
                 encoded = base64.b64encode(value.encode(errors="replace")).decode()

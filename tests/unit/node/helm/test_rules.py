@@ -89,3 +89,9 @@ def test_escaped_values_and_generated_secrets_are_masked() -> None:
     masker.add_values({"passwords": ['a"b&c']})
     masker.add_secret(resource("Secret", "db", data={"password": "aHVudGVyMg=="}))
     assert masker.mask(r"a\"b&c a\"b\u0026c hunter2 aHVudGVyMg==") == "*** *** *** ***"
+
+
+def test_value_that_a_template_has_trimmed_and_indented_is_masked() -> None:
+    masker = Masker()
+    masker.add_values({"key": "first line\nsecond line\n"})
+    assert masker.mask(r'"first line\n  second line"') == r'"***\n  ***"'
