@@ -67,7 +67,8 @@ class Updater:
             )
         else:
             _run_files("inspect")
-        for name, text in (("damage", state.drift), ("value.warning", "; ".join(state.warnings))):
+        warning = "; ".join(state.warnings) or "none"  # A missing value would violate any limit.
+        for name, text in (("damage", state.drift), ("value.warning", warning)):
             if text:
                 sys.stdout.write(f"{name}={' '.join(text.split())}\n")
 

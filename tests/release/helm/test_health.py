@@ -47,7 +47,7 @@ def test_partial_partition_is_healthy_with_a_warning(site: Site) -> None:
             )
         )
         site.wait_for_images("sbc:1", f"sbc:{version}")
-        assert ("warning" in site.wait_for_health().values) == (version == "2")
+        assert (site.wait_for_health().values["warning"] != "none") == (version == "2")
 
 
 def test_ready_condition_of_an_earlier_generation_does_not_count(site: Site) -> None:
@@ -96,7 +96,7 @@ def test_config_map_change_warns_until_the_pods_restart(site: Site, has_checksum
         warning = site.wait_for_health().values["warning"]
         assert "ConfigMap stir changed, but Deployment sbc was not restarted" in warning
         site.updater.do("apply")
-    assert not site.wait_for_health().values
+    assert site.wait_for_health().values == {"warning": "none"}
 
 
 def test_autoscaling_and_role_aggregation_are_not_drift(site: Site) -> None:
@@ -128,4 +128,4 @@ def test_starter_chart_of_helm_is_healthy_without_drift(site: Site) -> None:
     site.run("helm create chart")
     site.run("tar -cf starter.tar chart")
     site.install(Target("1", site.directory / "starter.tar"))
-    assert not site.wait_for_health().values
+    assert site.wait_for_health().values == {"warning": "none"}

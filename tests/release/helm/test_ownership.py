@@ -82,7 +82,7 @@ def test_own_crd_is_upgraded_and_repaired_but_not_rolled_back(site: Site) -> Non
         )
     )
     assert site.get(f"trunks.{site.group} carrier")["spec"] == {"codec": "opus"}
-    assert not site.wait_for_health().values
+    assert site.wait_for_health().values == {"warning": "none"}
     site.updater.do("rollback", target=old)
     assert "would remove v1.spec.codec" in site.wait_for_health().values["warning"]
 
