@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from souverix.node.helm.errors import CommandFailed, Unavailable
-from souverix.node.helm.objects import Object, Snapshot, kind_of, name_of, namespace_of
+from souverix.node.helm.objects import Object, Snapshot, dig, kind_of, name_of, namespace_of
 from souverix.node.helm.values import Masker
 
 MAX_ERROR_CHARS = 400
@@ -114,6 +114,12 @@ class Cluster:
     def query(self, *arguments: str) -> list[Object]:
         """Returns the result of `kubectl get`."""
         return _decode(self.run("kubectl", "get", *arguments, "--output=json"))
+
+    def list_pods(self, workload: Object) -> list[Object]:
+        """Returns the pods with a workload's `matchLabels`, which may include those of other workloads."""
+        labels = dig(workload, "spec", "selector", "matchLabels", default={})
+        selector = ",".join(f"{key}={value}" for key, value in labels.items())
+        return self.query("pods", f"--namespace={namespace_of(workload)}", f"--selector={selector}")
 
     def apply(self, items: Sequence[Object], manager: str, *, dry_run: bool) -> list[Object]:
         """Applies objects on the server, and returns the results."""

@@ -5,7 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from souverix.node.helm.objects import Object, dig, find_condition, has_condition, kind_of, title_of
+from souverix.node.helm.objects import (
+    Object,
+    dig,
+    find_condition,
+    has_condition,
+    kind_of,
+    name_of,
+    title_of,
+)
 from souverix.node.helm.workloads import WORKLOAD_KINDS, is_on_delete, partition_of
 
 
@@ -47,6 +55,20 @@ def describe_partition(item: Object) -> str:
     if _count(item, "updatedReplicas") >= _count(item, "replicas"):
         return ""
     return f"the partition of {title_of(item)} keeps pods at an earlier revision"
+
+
+def describe_unready_pod(pod: Object) -> str:
+    """Returns the reason why a pod is not ready, or an empty string. Messages are omitted: they can quote secrets."""
+    if has_condition(pod, "Ready") or dig(pod, "status", "phase") in ("Succeeded", "Failed"):
+        return ""
+    reasons = [
+        dig(container, "state", "waiting", "reason")
+        for field in ("initContainerStatuses", "containerStatuses")
+        for container in dig(pod, "status", field, default=[])
+    ]
+    reasons.append(dig(find_condition(pod, "PodScheduled"), "reason"))
+    reasons.append(dig(find_condition(pod, "Ready"), "reason"))
+    return next((f"pod {name_of(pod)} reports {reason}" for reason in reasons if reason), "")
 
 
 def _is_stale(item: Object, status: object) -> bool:

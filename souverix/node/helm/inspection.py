@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import contextlib
+from dataclasses import dataclass, replace
 
 from souverix.node.helm.crds import find_missing_feature
 from souverix.node.helm.drift import find_missing, has_drifted, was_scaled
-from souverix.node.helm.errors import CommandFailed
-from souverix.node.helm.health import Problem, describe_partition, find_worst_problem
-from souverix.node.helm.objects import Object, Snapshot, namespace_of, title_of
+from souverix.node.helm.errors import CommandFailed, Unavailable
+from souverix.node.helm.health import (
+    Problem,
+    describe_partition,
+    describe_unready_pod,
+    find_problem,
+    find_worst_problem,
+)
+from souverix.node.helm.objects import Object, Snapshot, kind_of, namespace_of, title_of
 from souverix.node.helm.ownership import is_edited, with_owner
 from souverix.node.helm.release import Receipt, Release
-from souverix.node.helm.workloads import hash_template
+from souverix.node.helm.workloads import WORKLOAD_KINDS, hash_template
 
 
 @dataclass(frozen=True)
@@ -32,7 +39,7 @@ def inspect(release: Release, receipt: Receipt) -> Inspection:
         return Inspection(Problem(reason, is_failure=True), reason)
     wanted = release.read_manifest()
     live = release.cluster.read([*receipt.crds, *wanted])
-    problem, drift = find_worst_problem(live), ""
+    problem, drift = _diagnose(release, live), ""
     if missing := find_missing([*receipt.crds, *wanted], live):
         drift = f"{title_of(missing)} is missing"
         problem = Problem(drift, is_failure=True)
@@ -49,6 +56,20 @@ def inspect(release: Release, receipt: Receipt) -> Inspection:
     ]
     drift = drift or _find_crd_change(receipt.crds, live) or _find_change(release, wanted, live)
     return Inspection(problem, drift, tuple(filter(None, warnings)))
+
+
+def _diagnose(release: Release, live: Snapshot) -> Problem | None:
+    """Returns the worst problem, with the state of an affected pod, which a rollback will soon delete."""
+    problem = find_worst_problem(live)
+    if problem is None:
+        return None
+    culprit = next(item for item in live if find_problem(item) == problem)
+    if kind_of(culprit) in WORKLOAD_KINDS:
+        with contextlib.suppress(CommandFailed, Unavailable):  # The health is known either way.
+            for pod in release.cluster.list_pods(culprit):
+                if cause := describe_unready_pod(pod):
+                    return replace(problem, reason=f"{problem.reason}; {cause}")
+    return problem
 
 
 def _find_crd_change(crds: list[Object], snapshot: Snapshot) -> str:

@@ -17,7 +17,6 @@ from souverix.node.helm.objects import (
     dig,
     has_condition,
     kind_of,
-    namespace_of,
     title_of,
 )
 from souverix.node.helm.ownership import RELEASE_NAME, hand_over_fields, is_kept, with_owner
@@ -179,11 +178,7 @@ def _delete_stuck_pods(cluster: Cluster, live: Snapshot, *, is_rollback: bool) -
     stateful_sets = [item for item in live if kind_of(item) == "StatefulSet.apps"]
     # Until the controller has seen the new template, it would recreate a pod from the broken one.
     for stateful_set in _wait_for(cluster, stateful_sets, is_observed):
-        labels = dig(stateful_set, "spec", "selector", "matchLabels", default={})
-        selector = ",".join(f"{key}={value}" for key, value in labels.items())
-        pods = cluster.query(
-            "pods", f"--namespace={namespace_of(stateful_set)}", f"--selector={selector}"
-        )
+        pods = cluster.list_pods(stateful_set)
         cluster.delete(select_stuck_pods(stateful_set, pods, is_rollback=is_rollback))
 
 

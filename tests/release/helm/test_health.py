@@ -129,3 +129,15 @@ def test_starter_chart_of_helm_is_healthy_without_drift(site: Site) -> None:
     site.run("tar -cf starter.tar chart")
     site.install(Target("1", site.directory / "starter.tar"))
     assert site.wait_for_health().values == {"warning": "none"}
+
+
+def test_reason_includes_the_state_of_an_unready_pod(site: Site) -> None:
+    """A Deployment's status only counts pods, and does not say why they are unavailable."""
+    site.install(site.release("1", workload("Deployment", "sbc:broken")))
+    site.wait_for_images("sbc:broken")
+    [pod] = site.cluster.list_pods(site.name)
+    name, container = pod["metadata"]["name"], pod["spec"]["containers"][0]["name"]
+    status = {"name": container, "state": {"waiting": {"reason": "CrashLoopBackOff"}}}
+    patch = json.dumps({"status": {"containerStatuses": [status]}})
+    site.kubectl(f"patch pod {name} --subresource=status --patch", patch)
+    assert f"pod {name} reports CrashLoopBackOff" in site.updater.measure().reason
