@@ -11,10 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from souverix.node.helm.crds import iter_api_versions
-from souverix.node.helm.objects import Object, annotation_of
+from souverix.node.helm.objects import HOOK, Object, annotation_of
 from souverix.node.helm.release import COMPONENT_LABEL, Release
-
-_HOOK = "helm.sh/hook"
 
 
 @dataclass(frozen=True)
@@ -115,8 +113,8 @@ class Chart:
         items = self._cluster.parse(manifest)
         event = "-upgrade" if self._release.history else "-install"
         return Rendering(
-            objects=[item for item in items if not annotation_of(item, _HOOK)],
-            hooks=[item for item in items if event in annotation_of(item, _HOOK)],
+            objects=[item for item in items if not annotation_of(item, HOOK)],
+            hooks=[item for item in items if event in annotation_of(item, HOOK)],
             is_exact=is_exact,
         )
 

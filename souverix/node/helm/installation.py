@@ -31,6 +31,7 @@ from souverix.node.helm.release import Receipt, ReceiptStore, Release
 from souverix.node.helm.staging import read_crd_plan, read_owned_objects, validate
 from souverix.node.helm.workloads import (
     WORKLOAD_KINDS,
+    can_have_stuck_pods,
     find_blocked_strategy,
     find_missed_restarts,
     hash_template,
@@ -126,7 +127,7 @@ def _recover(release: Release) -> None:
         return
     # By default, Helm would return to the previous revision even if that revision failed.
     if deployed := release.find_revision(status="deployed"):
-        _roll_back(release, deployed, "--no-hooks")
+        _roll_back(release, deployed, runs_hooks=False)
     else:  # `helm uninstall` would delete the volumes that an earlier removal has kept.
         release.forget(release.history[-1]["revision"])
     release.refresh()
@@ -146,10 +147,11 @@ def _restore(release: Release, chart: Chart) -> Snapshot:
         raise
 
 
-def _roll_back(release: Release, revision: int, *options: str) -> Snapshot:
+def _roll_back(release: Release, revision: int, *, runs_hooks: bool = True) -> Snapshot:
     """Restores a revision, and returns the previous state of its objects."""
     wanted = release.read_manifest(revision)
-    live = read_owned_objects(release, Rendering(wanted, hooks=[]))
+    hooks = release.read_rollback_hooks(revision) if runs_hooks else []
+    live = read_owned_objects(release, Rendering(wanted, hooks))
     _keep_dropped_data(release, live)
     _prepare_objects(release.cluster, wanted, live)
     release.cluster.run(
@@ -159,7 +161,7 @@ def _roll_back(release: Release, revision: int, *options: str) -> Snapshot:
         str(revision),
         "--server-side=true",
         "--force-conflicts",
-        *options,
+        f"--no-hooks={not runs_hooks}",
     )
     return live
 
@@ -214,11 +216,10 @@ def _delete_stuck_pods(cluster: Cluster, live: Iterable[Object], *, is_rollback:
     def is_observed(item: Object) -> bool:
         return bool(dig(item, "status", "observedGeneration") == item["metadata"]["generation"])
 
-    stateful_sets = [item for item in live if kind_of(item) == "StatefulSet.apps"]
     # Until the controller has seen the new template, it would recreate a pod from the broken one.
-    for stateful_set in _wait_for(cluster, stateful_sets, is_observed):
-        pods = cluster.list_pods(stateful_set)
-        cluster.delete(select_stuck_pods(stateful_set, pods, is_rollback=is_rollback))
+    for workload in _wait_for(cluster, list(filter(can_have_stuck_pods, live)), is_observed):
+        pods = cluster.list_pods(workload)
+        cluster.delete(select_stuck_pods(workload, pods, is_rollback=is_rollback))
 
 
 def _wait_for(

@@ -7,6 +7,9 @@ from typing import Any
 
 Object = dict[str, Any]
 
+HOOK = "helm.sh/hook"
+"""The annotation that lists the events at which Helm runs a hook."""
+
 
 def dig(value: Any, *path: str, default: Any = None) -> Any:
     """Returns a nested field, or `default` if the field is missing or null."""

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from souverix.node.helm.cluster import Cluster
 from souverix.node.helm.errors import CommandFailed, Unavailable
-from souverix.node.helm.objects import Object
+from souverix.node.helm.objects import HOOK, Object, annotation_of
 from souverix.node.helm.ownership import owner_of
 from souverix.trust.durable_files import write_durably
 
@@ -83,6 +83,13 @@ class Release:
         return self.cluster.parse(
             self.cluster.run("helm", "get", "manifest", self.name, f"--revision={revision}")
         )
+
+    def read_rollback_hooks(self, revision: int) -> list[Object]:
+        """Returns the hooks that a rollback to the revision runs."""
+        hooks = self.cluster.parse(
+            self.cluster.run("helm", "get", "hooks", self.name, f"--revision={revision}")
+        )
+        return [hook for hook in hooks if "rollback" in annotation_of(hook, HOOK)]
 
     def read_installed_manifests(self) -> list[Object]:
         """Returns the objects that Helm deletes unless the next revision has them.

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator
 from souverix.node.helm.objects import (
     Object,
     Snapshot,
+    annotation_of,
     dig,
     has_condition,
     kind_of,
@@ -56,27 +57,38 @@ def find_blocked_strategy(wanted: Object, live: Object | None) -> str:
     return field if is_blocked else ""
 
 
+def can_have_stuck_pods(workload: Object) -> bool:
+    """Returns whether Kubernetes waits forever for the workload's broken pods, instead of replacing them."""
+    return kind_of(workload) == "StatefulSet.apps" or (
+        kind_of(workload) == "DaemonSet.apps" and is_on_delete(workload)
+    )
+
+
 def select_stuck_pods(
-    stateful_set: Object, pods: Iterable[Object], *, is_rollback: bool
+    workload: Object, pods: Iterable[Object], *, is_rollback: bool
 ) -> list[Object]:
-    """Returns the outdated pods that are not ready. Kubernetes waits for them forever instead of replacing them.
+    """Returns the outdated pods that are not ready, for a workload that `can_have_stuck_pods`.
 
     An upgrade respects `OnDelete`. It also spares a revision that is still serving, whose pod may just be starting.
     """
-    status, uid = stateful_set["status"], stateful_set["metadata"]["uid"]
+    status, uid = workload["status"], workload["metadata"]["uid"]
     spared_revisions = {status.get("updateRevision")}
     if not is_rollback:
-        if is_on_delete(stateful_set):
+        if is_on_delete(workload):
             return []
         if status.get("readyReplicas"):
             spared_revisions.add(status.get("currentRevision"))
-    first_ordinal = dig(stateful_set, "spec", "ordinals", "start", default=0)
+    first_ordinal = dig(workload, "spec", "ordinals", "start", default=0)
 
     def is_stuck(pod: Object) -> bool:
-        revision = dig(pod, "metadata", "labels", "controller-revision-hash")
-        if int(name_of(pod).rpartition("-")[2]) < first_ordinal + partition_of(stateful_set):
+        labels: dict[str, str] = dig(pod, "metadata", "labels", default={})
+        if kind_of(workload) == "DaemonSet.apps":  # Its status names no revision.
+            generation = annotation_of(workload, "deprecated.daemonset.template.generation")
+            return labels.get("pod-template-generation") != generation
+        revision = labels.get("controller-revision-hash")
+        if int(name_of(pod).rpartition("-")[2]) < first_ordinal + partition_of(workload):
             # The controller recreates these pods at the current revision.
-            return bool(revision not in (*spared_revisions, status.get("currentRevision")))
+            return revision not in (*spared_revisions, status.get("currentRevision"))
         return revision not in spared_revisions
 
     return [

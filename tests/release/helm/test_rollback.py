@@ -65,3 +65,27 @@ def test_rollback_that_fails_for_one_object_still_replaces_a_stuck_pod(site: Sit
     assert code == 1
     assert "immutable" in output
     site.wait_for_images("sbc:1", "sbc:1")
+
+
+def test_rollback_replaces_the_broken_pod_of_an_on_delete_daemon_set(site: Site) -> None:
+    strategy = {"type": "OnDelete"}
+    old = site.install(site.release("1", workload("DaemonSet", "sbc:1", updateStrategy=strategy)))
+    site.install(site.release("2", workload("DaemonSet", "sbc:broken", updateStrategy=strategy)))
+    site.wait_for_health("degraded", "OnDelete")
+    site.kubectl("delete pods --all --wait=false")
+    site.wait_for_images("sbc:broken")
+    site.updater.do("rollback", target=old)
+    site.wait_for_images("sbc:1")
+
+
+def test_rollback_hook_does_not_replace_an_object_of_another_release(site: Site) -> None:
+    shared, hook = resource("ConfigMap", "shared", data={"v": "1"}), resource("ConfigMap", "shared")
+    shared["metadata"]["namespace"] = site.name
+    hook["metadata"]["annotations"] = {"helm.sh/hook": "pre-rollback"}
+    old = site.install(site.release("1", resource("ConfigMap", "routes"), hook))
+    site.install(site.release("2", resource("ConfigMap", "routes")))
+    site.install_other_release(site.release("1", shared))
+    code, output = site.updater.call("rollback", old)
+    assert code != 0
+    assert "belongs to Helm release" in output
+    assert site.get("configmap shared")["data"] == {"v": "1"}
