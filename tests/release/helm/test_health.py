@@ -133,7 +133,7 @@ def test_starter_chart_of_helm_is_healthy_without_drift(site: Site) -> None:
 
 def test_reason_includes_the_state_of_an_unready_pod(site: Site) -> None:
     """A Deployment's status only counts pods, and does not say why they are unavailable."""
-    site.install(site.release("1", workload("Deployment", "sbc:broken")))
+    site.install(site.release("1", workload("Deployment", "sbc:broken", replicas=1)))
     site.wait_for_images("sbc:broken")
     [pod] = site.cluster.list_pods(site.name)
     name, container = pod["metadata"]["name"], pod["spec"]["containers"][0]["name"]
