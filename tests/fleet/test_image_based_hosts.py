@@ -8,7 +8,7 @@ from souverix.fleetsim.host import SyntheticHost
 from souverix.node.host.linux_host import LinuxHost
 from tests.fleet.console import console_page
 from tests.fleet.fleet import Fleet
-from tests.unit.node.test_linux_host import write
+from tests.unit.node.host_files import write
 
 IMAGE = "418.94.202506251005-0"
 REASON = "failed to read the RPM database in /usr/share/rpm: file is not a database"

@@ -10,10 +10,10 @@ from typing import Any
 
 from souverix.node.helm.objects import Object
 from souverix.node.updates.records import Measurement
-from tests.processes import wait_until
 from tests.release.helm.cluster import Cluster
 from tests.unit.node.updaters.calling import REFUSED, UPDATERS, Target, Updater, write_config
 from tools.lab.layers import layer
+from tools.lab.waiting import wait_until
 
 WITHIN_S = 60
 

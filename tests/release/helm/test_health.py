@@ -11,9 +11,9 @@ import pytest
 
 from souverix.node.helm.objects import Object
 from tests.kubernetes_objects import resource, trunk, trunk_crd, workload
-from tests.processes import wait_until
 from tests.release.helm.sites import WITHIN_S, Site
 from tests.unit.node.updaters.calling import Target, write_config
+from tools.lab.waiting import wait_until
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ import pytest
 
 from souverix.node.updates.states import UpdateState
 from tests.process.secret_search import files_with
-from tests.processes import ProcessStarter, free_port, wait_until
+from tests.processes import ProcessStarter, free_port
 from tests.release.helm.cluster import Cluster, write_kubeconfig
 from tests.unit.node.updaters.calling import (
     DONE,
@@ -26,6 +26,7 @@ from tests.unit.node.updaters.calling import (
 )
 from tests.unit.node.updaters.updating_process import Application
 from tools.lab.layers import layer
+from tools.lab.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(600)
 

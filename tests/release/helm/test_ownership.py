@@ -11,10 +11,10 @@ import json
 from souverix.node.helm.objects import with_metadata
 from tests.api_server import TENANT
 from tests.kubernetes_objects import resource, trunk, trunk_crd, workload
-from tests.processes import wait_until
 from tests.release.helm.cluster import write_kubeconfig
 from tests.release.helm.sites import WITHIN_S, Site
 from tools.lab.layers import layer
+from tools.lab.waiting import wait_until
 
 
 def test_existing_namespace_keeps_its_labels(site: Site) -> None:

@@ -8,17 +8,12 @@ from souverix.node.host.inventory import evaluate_health
 from souverix.node.host.linux_host import LinuxHost
 from souverix.v1 import node_pb2, observation_pb2
 from tests.small_disk import no_free_space
+from tests.unit.node.host_files import write
 
 
 @pytest.fixture
 def root(tmp_path: Path) -> Path:
     return tmp_path
-
-
-def write(root: Path, path: str, content: str) -> None:
-    file = root / path
-    file.parent.mkdir(parents=True, exist_ok=True)
-    file.write_text(content)
 
 
 def test_inventory_is_produced_even_without_host_information(root: Path) -> None:

@@ -12,12 +12,20 @@ from pathlib import Path
 
 import pytest
 
-from souverix.client.vulnerabilities import format_fixed_version
 from souverix.node.host.linux_host import LinuxHost
 from souverix.node.host.sbom import build_sbom_blob
 from souverix.v1.vulnerability_pb2 import FindVulnerableNodesRequest
 from tests.advisories import affected, record
 from tests.feeds import import_at, tar_xz_of
+from tests.unit.controller.features.advisories.matching.exposures import (
+    AFFECTED,
+    GLIBC_CVE,
+    KERNEL_CVE,
+    UNAFFECTED,
+    UNCOVERED,
+    get_exposure,
+    list_fixes,
+)
 from tests.unit.controller.features.advisories.queries import (
     exposures,
     gaps_in,
@@ -28,9 +36,6 @@ from tests.unit.controller.features.advisories.queries import (
 from tests.unit.controller.features.supply.sboms.running import complete
 from tests.unit.controller.features.supply.supplied import report
 from tests.unit.controller.harness import Controller
-
-AFFECTED, UNAFFECTED, UNCOVERED = "AFFECTED", "NOT_AFFECTED", "UNKNOWN_NO_FEED"
-KERNEL_CVE, GLIBC_CVE = "CVE-2024-1086", "CVE-2025-0395"
 
 DEBIAN_RECORDS = (
     # Commit 3ec2a8f.
@@ -87,19 +92,6 @@ def host(uname: str, *packages: str, system: str = "debian 12") -> bytes:
         blob = build_sbom_blob(installed, linux.inventory().os)
     assert blob is not None
     return b"".join(blob.chunks.values())
-
-
-async def get_exposure(root: Controller, id_: str = KERNEL_CVE) -> str:
-    """Returns the exposure of the node "edge"."""
-    return (await exposures(root, id_, include_unknown=True)).get("edge", UNAFFECTED)
-
-
-async def list_fixes(root: Controller) -> list[str]:
-    """Returns the FIXED IN column of all findings."""
-    vulnerabilities = (await listing(root)).vulnerabilities
-    return [
-        format_fixed_version(finding) for entry in vulnerabilities for finding in entry.findings
-    ]
 
 
 OLD_UNAME = "6.1.0-17-amd64 #1 SMP PREEMPT_DYNAMIC Debian 6.1.69-1 (2023-12-30)"

@@ -15,7 +15,7 @@ from souverix.node.host.linux_host import LinuxHost
 from souverix.node.host.packages import Packages, RpmPackage
 from souverix.node.host.sbom import build_sbom_blob
 from tests.advisories import affected, record
-from tests.unit.controller.features.advisories.matching.test_distributions import (
+from tests.unit.controller.features.advisories.matching.exposures import (
     AFFECTED,
     KERNEL_CVE,
     UNAFFECTED,
@@ -26,7 +26,7 @@ from tests.unit.controller.features.advisories.matching.test_distributions impor
 from tests.unit.controller.features.advisories.queries import gaps_in, learn, listing
 from tests.unit.controller.features.supply.supplied import report
 from tests.unit.controller.harness import Controller
-from tests.unit.node.test_linux_host import write
+from tests.unit.node.host_files import write
 
 NAME = "Red Hat Enterprise Linux CoreOS"
 OS_RELEASES = {

@@ -1,0 +1,11 @@
+"""Writes the files of a simulated host."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+
+def write(root: Path, path: str, content: str) -> None:
+    file = root / path
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.write_text(content)
